@@ -67,7 +67,8 @@ class Watchdog:
         self._limit_s = round(STUCK_S * max(config.getoption("--budget", 1), 1))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if hasattr(report, "node"):  # from a worker; without workers, the timer belongs to pytest-timeout
+        # Only reports from xdist workers restart the alarm. In a run without workers, pytest-timeout uses this timer.
+        if hasattr(report, "node"):
             signal.alarm(self._limit_s)
 
 
@@ -128,7 +129,7 @@ def main(arguments: list[str]) -> int:
     folder = Path(tempfile.mkdtemp(prefix="k-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
     folder.chmod(0o755)  # other users walk through it in the permission tests
     os.environ["KEELFS_TEST_DIR"] = str(folder)
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every worker would compile every test
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every worker would compile every test
     watchdog = Watchdog(folder)
     try:
         suite = _FULL if "--full" in arguments else _QUICK

@@ -10,5 +10,5 @@ Each row imports only from the rows below it:
     job.py                                 the processes of the batch job that has started a mount
 """
 
-if __name__ != "keelfs.fuseclient":  # from the repository's root
+if __name__ != "keelfs.fuseclient":  # this can happen when Python runs in the repository's root
     raise ImportError("import keelfs.fuseclient, not fuseclient: that would load a second copy of its modules")

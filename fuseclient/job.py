@@ -1,4 +1,4 @@
-"""Finds the processes of the batch job in which a mount was started. They have its ID in their environment."""
+"""Finds the processes of the batch job in which a mount was started, by the job's ID in their environment."""
 
 from __future__ import annotations
 
@@ -42,8 +42,11 @@ class BatchJob:
 
 @functools.cache
 def own_job() -> BatchJob | None:
-    """The job of this process or of an ancestor. The result is cached. With `keelfs mount -d`, the first call must come while
-    the parent still waits: this process leads a new session, so only the parent is in the job's process group."""
+    """Return the batch job of this process or of an ancestor, or None. The result is cached.
+
+    With `keelfs mount -d`, the first call must happen before the parent process exits. This process has called setsid(2), so
+    only the parent is still in the job's process group.
+    """
     for pid in lineage(os.getpid()):
         for variable in _environment(pid):
             if variable.startswith(_VARIABLES):

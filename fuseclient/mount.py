@@ -81,7 +81,8 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.fuseclient.takeover.worker import Worker
 
-    #: Publishes the mount's statistics while the returned context is open. It gets None if statistics are disabled.
+    #: A function that publishes the mount's statistics while the returned context is open. Its second argument is None if
+    #: statistics are disabled.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]
 
 #: Options of mount(8) and the fields of kernel_mount.MountOptions that they set.
@@ -102,7 +103,7 @@ OPTIONS: Final = {
     "symfollow": ("nosymfollow", False),
     "relatime": ("atime", RELATIME),
     "strictatime": ("atime", STRICTATIME),
-    "async": ("sync", False),  # as in mount(8), it does not undo `dirsync`
+    "async": ("sync", False),  # as in mount(8), `async` does not undo `dirsync`
     "sync": ("sync", True),
     "dirsync": ("dirsync", True),
     "idmap": ("idmap", True),
@@ -127,7 +128,7 @@ class MountConfig(ClientConfig):
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     driver: str = "kernel"
-    status_socket: Path | None = None  # see storing_status.py
+    status_socket: Path | None = None  # where `keelfs umount` asks for progress (storing_status.py)
     version: str = ""  # for reports
     statistics: bool = True
     statistics_socket: Path | None = None  # see statistics/endpoint.py
@@ -137,7 +138,10 @@ class MountConfig(ClientConfig):
 
     @property
     def mounts(self) -> bool:
-        """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
+        """Whether this process calls mount(2).
+
+        If not, the mount already exists. This process must then not access the mountpoint, because it would wait for itself.
+        """
         return self.passed_fd is None and (self.worker is None or self.worker.mounts)
 
     @property
@@ -145,10 +149,12 @@ class MountConfig(ClientConfig):
         return str(self.mountpoint)
 
     def with_terms(self, terms: Terms) -> MountConfig:
-        """Return this configuration, adjusted to the terms of the grant and to the process's user namespace."""
+        """Return this configuration, adjusted to the grant's restrictions (`terms`) and to the process's user namespace."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
         if (user := outer_user()) is not None:
-            if squash.who == "none":  # under a grant with users, the server checks every caller anyway
+            # Map all callers to the user outside the namespace. A grant that lists users makes this unnecessary, because the
+            # server then checks every caller anyway.
+            if squash.who == "none":
                 squash = Squash("none" if terms.users else "all", *user)
             squash = squash._replace(inside=(os.geteuid(), os.getegid()))
         return replace(self, squash=squash, options=(*self.options, "ro") if terms.read_only else self.options)
@@ -204,9 +210,11 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 
 
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
-    pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
+    # A worker reports its holder's PID, because the session outlasts the worker.
+    pid = os.getpid() if config.worker is None else os.getppid()
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    # A leaseholder answers a change before the servers have it, which would break `sync` and `dirsync`.
+    # Without a Router, the mount takes no exclusive leases. A leaseholder answers a change before the servers have it, which
+    # would break `sync` and `dirsync`.
     router = None if options.sync or options.dirsync else Router
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
     if config.worker is not None:
@@ -226,9 +234,13 @@ async def _serve_parts(
     worker = config.worker
     meta = await _connect(config, options)
     keep_session(meta, config.access, stack)
-    if meta.url != config.url:  # commands find the volume by the mount's source
+    # The URL led through a junction. Show the resolved URL as the mount's source in the mount table, because commands find the
+    # volume there.
+    if meta.url != config.url:
         config = replace(config, url=meta.url, source="")
-    is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
+    # Whether a mount of a snapshot will be read-only in the kernel. If this process mounts, `with_terms` adds the option `ro`.
+    # A mount that another process has made keeps its options.
+    is_read_only = config.mounts or options.read_only
     _check_idmap(config, options, meta.terms)
     _check_direct_reads(config, meta.attachment)
     config = config.with_terms(meta.terms)
@@ -324,8 +336,8 @@ def _with_attached(
 def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms: Terms) -> None:
     """Raise ClientError if the option idmap cannot be used.
 
-    With it, kernel/idmap.py has to guess the uids of callers, so no permission may depend on them. A takeover cannot change the
-    option, because it is negotiated with the kernel only once.
+    With idmap, kernel/idmap.py has to guess the uids of callers, so no permission may depend on those uids. A takeover cannot
+    change the option, because it is negotiated with the kernel only once.
     """
     if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
         raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")
@@ -348,13 +360,14 @@ def _check_direct_reads(config: MountConfig, attachment: Attachment) -> None:
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
-    """Return whether the mount works without OPEN requests, through SnapshotCalls.
+    """Return whether the kernel may open files without sending OPEN requests, which only a mount of a snapshot allows.
 
-    Raises ClientError if a running mount already works that way, and this worker cannot continue it.
+    SnapshotCalls serves such a mount. Raises ClientError if this worker takes over such a mount, but has options that need OPEN
+    requests.
     """
     bypasses_pages = config.passthrough_bytes or config.direct_read_bytes
     needs_opens = config.driver != "kernel" or bypasses_pages or config.squash.who != "none" or config.squash.inside
-    # Under a grant with users, only the server can check an open.
+    # If the grant lists users, OPEN requests are needed, because only the server can check the caller's permission.
     can_skip = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
     can_skip = can_skip and is_safe_without_opens(os.uname().release)
     skips = can_skip if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=can_skip)
@@ -391,7 +404,10 @@ async def _start_statistics(
 
 
 async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statistics | None) -> None:
-    """Serve metrics as soon as the port is free. A killed worker may keep it until its successor serves."""
+    """Retry an exporter until its port is free, and then keep it running.
+
+    A killed worker may hold on to the port until its successor serves the mount.
+    """
     while True:
         await asyncio.sleep(1)
         with contextlib.suppress(ClientError):
@@ -443,8 +459,9 @@ def _file_system(
     squashed = config.squash.who != "none"
     strong = config.consistency == "strong"
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
-    # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
-    # A passed mount may lack default_permissions, as Apptainer's does. With ACLs, the kernel turns that option on.
+    # If all users are squashed, the kernel must not enforce ACLs, because it would check the caller's own uid instead of the
+    # squashed one. With a passed descriptor, ACLs are enabled even if the volume has none. Such a mount may lack
+    # default_permissions, as Apptainer's does, and enabling ACLs makes the kernel turn that option on.
     acl = (meta.settings.acl or config.passed_fd is not None) and not config.squash.maps_all
     fs_options = FileSystemOptions(
         entry_ttl_s=entry_ttl_s,
@@ -504,7 +521,8 @@ def _passthrough(
 ) -> contextlib.AbstractAsyncContextManager[None]:
     if not isinstance(driver, KernelDriver):
         return contextlib.nullcontext()
-    # A file that was read is copied only if its blocks can still be on this machine. Otherwise they would be downloaded twice.
+    # A file that was read gets a passthrough copy only if it is small enough for all its blocks to still be on this machine.
+    # Otherwise copying would download the blocks a second time.
     is_store_local = is_local(meta.settings.mirror_store or meta.settings.store_url)
     read_bytes = config.passthrough_bytes if is_store_local else config.cache.limit_bytes
     limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
@@ -542,7 +560,8 @@ async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
         if ready_wait.done():
             ready()
             gc.collect()
-            gc.freeze()  # objects built at startup live as long as the mount
+            # Objects built at startup live as long as the mount, so the garbage collector need not scan them again.
+            gc.freeze()
         ready_wait.cancel()
         await serving
-        await tasks.wait()  # for an unmount that a signal has begun
+        await tasks.wait()  # wait for any unmount that a signal has started

@@ -4,12 +4,13 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - DONT_MASK: the kernel applies the umask even where a default ACL overrides it. So a new file inherits the ACL, but with
   no more permissions than the umask leaves.
 - fallocate, copy_file_range, SEEK_DATA/SEEK_HOLE, O_TMPFILE, ioctl (inode flags), statx, syncfs and locks across mounts.
-- HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes. It sends none for a
-  direct write, such as an append, and pyfuse3 does not name the writer. So a direct write clears them even if root makes it.
+- HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes. It sends no such
+  setattr for a direct write, such as an append, and pyfuse3 does not identify the writer. So every direct write clears the
+  set-id bits, even a write by root.
 - The file handle in getattr, INTERRUPT, takeover and passthrough.
-- The caller of a request on an open file, and of getattr: `keelfs client profile` and `keelfs client log` show no process or
-  user for them.
-- Expiry of names: they are cached for at most 1 s, and another mount's lease waits that long.
+- The caller's identity in getattr and in requests on open files: `keelfs client profile` and `keelfs client log` show no
+  process or user for these requests.
+- Notifications that expire names: names are therefore cached for at most 1 s, and another mount waits that long for a lease.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
 
 A request costs about four times as much CPU time as with the default driver.
@@ -72,7 +73,8 @@ _FIELDS: Final = (
     ("update_ctime", o.FATTR_CTIME),
 )
 _BOTH_NOW: Final = o.FATTR_ATIME_NOW | o.FATTR_MTIME_NOW
-_TOUCH_AGE_MAX_NS: Final = 60 * _NS  # how long a request may have waited for the driver
+# The oldest timestamp that can still mean "now", because the request may have waited in the kernel's queue.
+_TOUCH_AGE_MAX_NS: Final = 60 * _NS
 
 
 class DriverHandle(NamedTuple):
@@ -183,7 +185,8 @@ class Adapter(pyfuse3.Operations):
         entry.st_atime_ns = f.atime_s * _NS + f.atime_nsec
         entry.st_mtime_ns = f.mtime_s * _NS + f.mtime_nsec
         entry.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
-        entry.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
+        # A directory that is restored from the trash needs a new generation, or the kernel would still treat it as removed.
+        entry.generation = f.data_version if stat.S_ISDIR(f.mode) else 0
         entry.entry_timeout = self._entry_ttl_s
         entry.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
         if not self.notifications.may_cache or (self.enable_acl and self.notifications.has_old_acls(attr.ino)):
@@ -349,7 +352,8 @@ class Adapter(pyfuse3.Operations):
         try:
             size = await self._invoke("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
         finally:
-            # Mark the handle even if it was not opened as direct: pyfuse3 does not show an O_DIRECT set by fcntl(2).
+            # After a failed direct write, the kernel may send a truncation that must be refused (kernel/truncations.py). Record
+            # the failure for any handle, because pyfuse3 does not show an O_DIRECT that was set by fcntl(2).
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
         self._totals.written_bytes += size
@@ -431,7 +435,10 @@ def _describe_call(lane: MeterLane, began_s: float, arguments: Sequence[Any]) ->
 
 
 class _LibraryChannel:
-    """Passes notifications to libfuse. pyfuse3 has no ranges, and can only drop a name, not expire it."""
+    """Passes notifications to libfuse.
+
+    pyfuse3 cannot invalidate a range of pages, only all pages of a file. It can drop a name, but cannot expire one.
+    """
 
     def send(self, message: bytes) -> None:
         body = message[p.OUT_HEADER_BYTES :]
@@ -487,7 +494,8 @@ class Pyfuse3Driver:
 
     async def stop(self) -> None:
         """End `serve`, which then unmounts."""
-        if not self._has_ended:  # after `close`, this call would crash the process while it stores its data
+        # After `pyfuse3.close`, `terminate` would crash the process, which may still be storing dirty data.
+        if not self._has_ended:
             pyfuse3.terminate()
 
     def stats(self) -> dict[str, int]:

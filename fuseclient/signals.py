@@ -3,8 +3,8 @@
 A terminal or a job's scheduler signals every process that it has started, a mount included. A signal that killed the mount
 would lose the files that programs have closed and that are not stored yet.
 
-A job may answer SIGTERM with a last checkpoint. So a mount in a job blocks the stopping signals. A thread receives them, and
-raises them again when the job's programs have ended.
+A batch job may react to SIGTERM by writing a last checkpoint. So a mount that runs inside a job blocks the signals that would
+make it exit (`stopping`). A thread receives these signals, and raises them again when the job's programs have exited.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from keelfs.fuseclient.job import BatchJob, JobProcess, lineage, own_job, runnin
 
 #: Sent between the processes of one mount. Linux does not use this signal, and schedulers have no name for it.
 OWN_SIGNAL: Final = signal.SIGSTKFLT
-#: Signals that a mount ignores. Users can have a scheduler send any signal to warn of a job's time limit. The stop signals are
-#: included because a suspended mount would block all its programs.
+#: Signals that a mount ignores. Users can have a scheduler send any signal to warn of a job's time limit. SIGTSTP, SIGTTIN and
+#: SIGTTOU are included because a suspended mount would block all programs that use it.
 _IGNORED: Final = (
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGIO),
     *(signal.SIGPWR, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, *range(signal.SIGRTMIN, signal.SIGRTMAX + 1)),
@@ -46,7 +46,10 @@ def prepare() -> None:
 
 
 def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
-    """Hold back each signal until the programs that `_wait_predicate` selects have exited. A later signal replaces it."""
+    """Hold back each signal until the programs that `_wait_predicate` selects have exited.
+
+    If another signal arrives during the wait, it replaces the one that is held back.
+    """
     next_signal = None
     while True:
         received, next_signal = next_signal or signal.sigwaitinfo(numbers), None
@@ -56,7 +59,7 @@ def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
                 next_signal = signal.sigtimedwait(numbers, _POLL_S)
         if next_signal is None:
             signal.raise_signal(received.si_signo)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)  # the kernel delivers it here
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)  # the kernel delivers the raised signal here
             signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
 
@@ -70,13 +73,14 @@ def _wait_predicate(job: BatchJob, received: signal.struct_siginfo) -> Callable[
     - A signal from the scheduler waits for the whole job.
     - A signal from the job itself or its terminal may be meant for the mount alone, as in `kill $mount; wait`. It waits only
       for programs that handle this signal, and not for the shells that it came from.
-    - A signal from a living ancestor of the mount waits only for that ancestor's descendants. The ancestor may be waiting for
-      the mount, and srun(1) or other tasks for the ancestor, so waiting for them could deadlock.
+    - A signal from a living ancestor of the mount waits only for that ancestor's descendants. Waiting for srun(1) or other
+      tasks could deadlock: they may be waiting for the ancestor, which may be waiting for the mount.
     """
     sender = running(received.si_pid)
     if sender is not None and _is_mount_process(sender):  # the holder forwards a signal that it has already delayed
         return lambda _: False
-    # An invisible sender is a terminal (si_code > 0), a process that has ended, or a scheduler that hidepid hides.
+    # If the sender is not in /proc, it is a terminal (si_code > 0), a process that has exited, or a scheduler that is hidden by
+    # the /proc option hidepid.
     is_from_scheduler = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
     shells = lineage(os.getpid() if sender is None else sender.pid)
     is_from_ancestor = received.si_pid in lineage(os.getpid())
@@ -95,9 +99,11 @@ def _wait_predicate(job: BatchJob, received: signal.struct_siginfo) -> Callable[
 
 
 def _is_mount_process(process: JobProcess) -> bool:
-    """Whether this is a mount, or a process that a mount has started. Two mounts of a job must not wait for each other.
+    """Return whether this is a mount, or a process that a mount has started.
 
-    They are recognized by the signals that `prepare` ignores, which children inherit."""
+    Signals do not wait for such processes, or two mounts of a job would wait for each other. They are recognized by their
+    ignored signals: `prepare` ignores all of _IGNORED, and children inherit that setting.
+    """
     return process.ignored & _IGNORED_BITS == _IGNORED_BITS
 
 

@@ -31,7 +31,7 @@ INTERVAL_S: Final = 1.0
 
 
 def listing_of(socket: Path) -> Path:
-    """The file beside the socket in which the mount lists what it has set aside."""
+    """Return the path of the file, next to the socket, that lists the changes that the mount has set aside."""
     return socket.with_suffix(".aside")
 
 
@@ -41,7 +41,7 @@ class StoringStatus:
     def __init__(self, top: VolumeClient) -> None:
         self.attached: AttachedVolumes | None = None
         self._top = top
-        self._storing = BackgroundTasks(awaited=True)  # a flush outlasts the connection that has asked for it
+        self._storing = BackgroundTasks(awaited=True)  # a flush continues even if the connection that requested it closes
 
     @asynccontextmanager
     async def serving(self, path: Path | None) -> AsyncIterator[None]:

@@ -5,5 +5,6 @@ See `python -m jepsen --help`.
 
 import os
 
-# By default a cache keeps nothing unless 17% of its disk is free. No run, here or in bench/, may depend on that.
+# By default a disk cache keeps nothing unless 17% of its disk is free. Lower that limit, so that results here and in bench/ do
+# not depend on the machine's free space.
 os.environ.setdefault("KEELFS_CACHE_FREE", "1%")

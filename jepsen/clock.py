@@ -6,7 +6,8 @@ libfaketime does not work here, because LMDB refuses to commit under it. So this
 monotonic clock before anything else is imported. Both can run at a different rate. Only the wall clock jumps, as it does with
 NTP or on a migrated machine. C code still sees the real time, for example in kernel timeouts and when TLS checks a certificate.
 
-Both processes map FILE. It holds four numbers that the harness sets, and the offset that the node saw last.
+The harness and the node both map FILE into memory. It holds the clock's settings, which the harness writes, and the offset that
+the node saw last.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ class Clock:
     def set(self, jump_s: float, rate: float) -> None:
         """Set the wall clock's offset in seconds, and the rate of both clocks.
 
-        The monotonic clock continues from its current value. The wall clock loses its accumulated drift: gRPC computes
-        deadlines from it and compares them with the real time, so a few seconds of drift would permanently fail all calls
-        between Raft groups.
+        The monotonic clock continues from its current value, but the wall clock's accumulated drift is reset. gRPC computes
+        deadlines from the wall clock and compares them with the real time, so a few seconds of lasting drift would make all
+        calls between Raft groups fail.
         """
         now = time.monotonic()
         self._memory[: _SETTING.size] = _SETTING.pack(jump_s, rate, now, drift_s(_SETTING.unpack_from(self._memory), now))

@@ -1,9 +1,10 @@
 """The cluster under test: nodes and mounts as real processes, each on a host of the lab.
 
-This process must be in the lab's hub (`Lab.enter`), so that it can reach the nodes.
+The lab is an isolated network, in which each host is a network namespace. This process must be in the hub namespace that
+connects the hosts (`Lab.enter`), so that it can reach the nodes.
 
-It never opens a file on a mount. Any child process would briefly inherit that file, so starting one could block on a cluster
-that a fault has stopped. The programs that use the mounts run as separate processes (worker.py).
+This process never opens a file on a mount. Any child process would briefly inherit that file, so starting a child could block
+while a fault has stopped the cluster. The programs that use the mounts run as separate processes (worker.py).
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
 
 PORTS: Final = (7420, 7421, 7422)  # clients, administration, other nodes
 STORE: Final = "store"  # the name of the object store's host
-AT_REST: Final = Phase.HERE.word  # the phase of a volume that does not move
+AT_REST: Final = Phase.HERE.word  # the phase of a volume that is not being moved to another Raft group
 _POLL_S: Final = 0.1
 
 
@@ -76,8 +77,8 @@ class Placed(NamedTuple):
 class Hosts:
     """The hosts of a lab, by role.
 
-    `consistency` and `preferred` have one entry per client. The first is the consistency of a mount of the mirror, or "" for a
-    mount of the cluster itself. The second is the node that the mount prefers, or "" for the default.
+    `consistency` and `preferred` have one entry per client. `consistency` is the --consistency option of a client that mounts
+    the mirror, or "" if it mounts the cluster itself. `preferred` is the node that the mount prefers, or "" for the default.
     """
 
     nodes: tuple[str, ...]
@@ -86,11 +87,11 @@ class Hosts:
     preferred: tuple[str, ...]
     spare: str = ""
     mirror: str = ""
-    subdir: str = ""  # each mount has a name of its own, with a grant for only this directory
-    caches: tuple[str, ...] = ()  # with these, the mounts form a cache group
+    subdir: str = ""  # if set, each mount has its own identity, with a grant for only this directory
+    caches: tuple[str, ...] = ()  # cache hosts; if there are any, the mounts form a cache group with them
     trash_days: int = 0
     raft_groups: int = 1
-    volumes: tuple[Placed, ...] = (Placed(VOLUME, FIRST, ""),)  # each is attached in the one before it
+    volumes: tuple[Placed, ...] = (Placed(VOLUME, FIRST, ""),)  # each is attached at a junction of the previous one
 
 
 T = TypeVar("T")
@@ -113,8 +114,9 @@ def wait_for(condition: Callable[[], T], description: str, timeout_s: float = TI
 class Cluster:
     """The processes of a cluster under test.
 
-    `nodes` has the members by name, and `programs` also the spare node that may join. `mounts` is keyed by host name. `disks`,
-    `clocks`, `store` and `spare` are set only if the equipment includes them.
+    `nodes` has the processes of the cluster's members, by name. `programs` has the same, plus the spare node that may join
+    later. `mounts` is keyed by host name. `disks`, `clocks`, `store` and `spare` are set only if the run's `equipment` asks for
+    them.
     """
 
     def __init__(self, home: Path, lab: Lab, hosts: Hosts, equipment: Equipment, module: Sequence[str] = KEELFS) -> None:
@@ -287,7 +289,7 @@ class Cluster:
         return self._group_of(volume) or random_group
 
     def _group_of(self, volume: str, *, at_rest: bool = False) -> int:
-        """Return a volume's Raft group, or 0 if that does not answer. With `at_rest`, also 0 while the volume is moving."""
+        """Return a volume's Raft group, or 0 if the query fails. With `at_rest`, also return 0 while the volume is moving."""
         if len(self.raft_groups) == 1:
             return FIRST
         with contextlib.suppress(ClientError):
@@ -317,7 +319,10 @@ class Cluster:
         start_all([self.nodes[name] for name in names])
 
     def kill_mount(self, client: str) -> None:
-        """Kill a client's mount process. It can exit only after a forced unmount has released its threads in the kernel."""
+        """Kill a client's mount process.
+
+        This also forces an unmount, because the process cannot exit while any of its threads is blocked in the kernel.
+        """
         self.mounts[client].send_signal(signal.SIGKILL)
         self._unmount(client, "-f")
         self.mounts[client].wait()

@@ -15,19 +15,22 @@ __version__ = "0.4.0"
 
 _LAZY = {"AsyncVolume": "keelfs.api.async_volume", "Volume": "keelfs.api.volume"}
 
-# Silences gRPC's C++ core, which writes errors to stderr (a port in use, a refused connection) that our own messages already
-# report. It reads this once, when it is loaded.
+# Silence gRPC's C++ core, which writes errors to stderr (a port in use, a refused connection) that our own messages already
+# report. The variable must be set this early, because gRPC reads it only once, when it is loaded.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
 @atexit.register
 def _finish() -> None:
-    """End the API's sessions at exit. Registered early, so it runs after the program's exit handlers, which may write."""
+    """End the API's sessions at exit.
+
+    This handler is registered early, so it runs after the program's own exit handlers, which may still write files.
+    """
     if (runner := sys.modules.get("keelfs.api.runner")) is not None:
         runner.finish()
 
 
-if not TYPE_CHECKING:  # or mypy would accept any name
+if not TYPE_CHECKING:  # hide `__getattr__` from mypy, which would otherwise accept any attribute of this module
 
     def __getattr__(name: str) -> object:
         """Import the API at its first use: every command imports this package, and few need the client."""

@@ -43,7 +43,9 @@ class _Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._expiry_timer = self.loop.call_later(_CONNECTION_LIFETIME_S, self._expire)
-        if isinstance(name := transport.get_extra_info("peername"), bytes):  # see metaserver/port/admin_port.py
+        # If a metadata server has forwarded the connection over a Unix socket, the peer's name contains the real client's
+        # address (metaserver/port/admin_port.py).
+        if isinstance(name := transport.get_extra_info("peername"), bytes):
             self.client = (name.partition(b" ")[2].decode("ascii"), 0)
 
     def _expire(self) -> None:
@@ -99,7 +101,7 @@ def http_config(
         lifespan="off",
         log_config=None,
         log_level="error",
-        access_log=False,  # login links and presigned URLs are secrets
+        access_log=False,  # the log would reveal login links and presigned URLs, which are secrets
         server_header=False,
         proxy_headers=False,
         timeout_graceful_shutdown=stop_s,
@@ -145,7 +147,8 @@ def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Co
 async def serve(config: uvicorn.Config, listening: socket.socket, ready: Callable[[], None] = lambda: None) -> None:
     """Serve until SIGTERM or Ctrl-C. `ready` is called once the handlers for a graceful shutdown are installed."""
     server = uvicorn.Server(config)
-    for number in (signal.SIGTERM, signal.SIGINT):  # uvicorn raises the signal again when it has stopped
+    # After its shutdown, uvicorn raises the signal again. These handlers keep that from killing the process.
+    for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: setattr(server, "should_exit", True))
     ready()
     await server.serve([listening])

@@ -27,10 +27,16 @@ class Block(NamedTuple):
 
 
 class BlockClasses(Protocol):
-    """The storage classes of one volume's blocks. The calls are those of ObjectClasses, and "" is the store's default class."""
+    """Reads and changes the storage classes of one volume's blocks.
+
+    The methods correspond to those of ObjectClasses. The class name "" means the store's default class.
+    """
 
     async def unshared(self, slices: Sequence[int]) -> set[int]:
-        """Check the store's keys and ownership record, and return the subset of `slices` that no other volume needs."""
+        """Return the subset of `slices` that no other volume needs.
+
+        This first checks the store's access keys, and the record in the store that names the owner of the objects.
+        """
 
     async def state_of(self, block: Block) -> ObjectState: ...
     async def stored_bytes(self, block: Block) -> int: ...
@@ -47,7 +53,8 @@ class VolumeObjects(Protocol):
     async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
         """Check that the store is usable, and return signed URLs for an object that does not exist.
 
-        The keys are always checked. `writing` also checks the ownership record, and `relaying` that `read` can decrypt.
+        The access keys are always checked. With `writing`, also check the store's ownership record. With `relaying`, also check
+        that `read` can decrypt the volume's blocks.
         """
 
     async def sign(
@@ -82,7 +89,7 @@ class VolumeObjects(Protocol):
 
 class Buckets(Protocol):
     async def check(self, store: str) -> None:
-        """Check that this server has keys for the store, and that the store enforces the limits of a URL."""
+        """Check that this server has access keys for the store, and that the store enforces the limits of signed URLs."""
 
     def of_volume(self, name: str, settings_json: str, cluster: str) -> VolumeObjects:
         """The objects of a volume. `cluster` is the id of the cluster that owns the data."""

@@ -27,7 +27,8 @@ class ChildProcess:
     async def read(self, bytes_max: int) -> bytes:
         """Read up to `bytes_max` bytes of the child's stdout. Returns b"" at EOF. Requires `piped`."""
         assert self._process.stdout is not None
-        await _readable(self._process.stdout.fileno())  # waiting in threads would use up the pool
+        # Wait on the event loop, because blocking reads could exhaust the thread pool.
+        await _readable(self._process.stdout.fileno())
         return self._process.stdout.read(bytes_max)
 
     async def last_error_line(self) -> str:
@@ -73,18 +74,22 @@ async def running(
             for pipe in (process.stdout, process.stderr):
                 if pipe is not None:
                     pipe.close()
-            if process.returncode is None:  # the wait was cancelled; a hanging disk can delay even a killed process
+            # The wait was cancelled. Reap the child in a thread, because a hung disk can delay the exit even of a killed
+            # process.
+            if process.returncode is None:
                 threading.Thread(target=process.wait, name="keelfs-reaper", daemon=True).start()
 
 
 def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | None) -> subprocess.Popen[bytes]:
-    """Start a child process. This takes a millisecond or two, during which nothing else runs."""
+    """Start a child process. This blocks the event loop for a millisecond or two."""
     return subprocess.Popen(command, bufsize=0, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
 
 
 def environment(config: ServerConfig) -> dict[str, str]:
-    """Return the environment for a child `keelfs` command: the server's own environment, which has the stores' credentials,
-    plus the TLS settings for connecting to the server.
+    """Return the environment for a child `keelfs` command.
+
+    This is the server's own environment, which has the object stores' credentials, plus the TLS settings for connecting to the
+    server.
     """
     variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     if config.tls is not None:

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from keelfs.metaserver.buckets import Buckets
     from keelfs.tls.contexts import TlsFiles
 
-#: The directory of the admin port's Unix sockets in the data directory, and the dashboard's socket there.
+#: SOCKETS is the subdirectory of the data directory that holds the admin port's Unix sockets. DASHBOARD_SOCKET is the name of
+#: the dashboard's socket in it.
 SOCKETS: Final = "admin"
 DASHBOARD_SOCKET: Final = "dashboard"
 
@@ -58,7 +59,9 @@ class ServerConfig:
     delete_delay_s: float = 30.0
     mirror_retention_s: float = 24 * 3600.0  # how long deleted data is kept for a lagging mirror
     reserve_bytes: int = 64 << 20  # free space of the data directory below which only deletes are accepted
-    map_bytes: int = 1 << 40  # grows with the state; a smaller map is a fixed limit
+    # The size of LMDB's memory map. A map of at least this default size grows with the state, while a smaller size is a fixed
+    # limit.
+    map_bytes: int = 1 << 40
     stop_grace_s: float = 5.0
     transfer_s: float = 2.0  # timeout for the leadership transfer at shutdown
     wait_max_s: float = 10.0  # how long a request waits for a majority
@@ -70,7 +73,8 @@ class ServerConfig:
     rehearsal_interval_s: float = 86400.0  # how often a restore is rehearsed; 0 = never
     rehearsal_command: tuple[str, ...] = ()  # rehearses a restore of this Raft group; the admin address is appended
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store while this node leads; the admin address is appended
-    dashboard_command: tuple[str, ...] = ()  # serves browsers on the admin port; its address and a socket are appended
+    # Runs the dashboard, which serves browsers on the admin port. The admin address and a socket are appended.
+    dashboard_command: tuple[str, ...] = ()
     buckets: Buckets | None = None  # for volumes with presigned URLs
 
     def validate(self) -> None:

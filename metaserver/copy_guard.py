@@ -2,11 +2,12 @@
 
 A copy has the IDs of the original. So it would take over the backups, and delete objects that the original still needs.
 
-The file `copy-guard` contains its own birth time and inode number. A copy of it has the same contents, but was born later.
-Renaming the directory, changing its owner, or attaching its disk to another machine keeps both values. So does a snapshot of
-the disk or of the file system, which therefore goes unnoticed. The operator confirms a copy by deleting the file.
+The file `copy-guard` contains its own birth time and inode number. A copy of the file has the same contents, but a later birth
+time. Renaming the directory, changing its owner, or attaching its disk to another machine keeps both values. A snapshot of the
+disk or of the file system keeps them too, so that kind of copy is not detected. The operator confirms a copy by deleting the
+file.
 
-Only the first Raft group's directory has the file, because its server starts those of the others.
+Only the first Raft group's directory has the file, because that group's server starts the servers of the other groups.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 - The *time of day* follows the node's clock, even if that is wrong. It is used for file timestamps, and never to decide when
   something is deleted.
-- The *steady time* is the log's own. It begins at the time of day of the first entry, and then advances with the leaders'
-  monotonic clocks alone. So it never jumps, never runs backwards, and stands still while the cluster is down. Whatever the
-  cluster keeps for a period is stamped with it and expires by it.
+- The *steady time* is the clock of the log itself. It begins at the time of day of the first entry, and then advances only with
+  the leaders' monotonic clocks. So it never jumps, never runs backwards, and stands still while the cluster is down. All
+  retention periods are measured in steady time.
 
 Grants, tokens and certificates expire on a date, so they must be checked against the time of day. After a clock jump, it is
 unknown whether the old or the new time is right. For DOUBT_NS, a credential that is valid at either time is therefore accepted.
@@ -39,28 +39,37 @@ class NodeTime:
         self._monotonic_ns = monotonic_ns
         self._wall_ns = 0  # the last time of day returned
         self.seen_ns = 0  # the last steady time returned; other threads may read it
-        # Offsets from the monotonic clock: of the steady time, of the system clock, and of the system clock before it jumped.
+        # Three offsets from the monotonic clock: `_steady_ahead_ns` gives the steady time, `_ahead_ns` the system clock, and
+        # `_former_ahead_ns` the system clock as it ran before a jump.
         self._steady_ahead_ns: int | None = None
         self._ahead_ns = self._former_ahead_ns = clock_ns() - monotonic_ns()
         self._jump_ns = self._doubt_ends_ns = 0
 
     def steady_ns(self) -> int:
-        """Return the steady time. It never runs ahead of the leader's, because an entry is stamped before it is applied."""
+        """Return the steady time.
+
+        A follower's value is never ahead of the leader's, because an entry gets its timestamp before the follower applies it.
+        """
         logged_ns, now_ns = self._logged_ns(), self._monotonic_ns()
         if not logged_ns and self._steady_ahead_ns is None:
-            return max(self.clock_ns(), 1)  # not remembered, because another node may write the first entry
+            # No entry has been applied yet. Do not fix the offset now, because another node's clock may set the first entry's
+            # time.
+            return max(self.clock_ns(), 1)
         if self._steady_ahead_ns is None or now_ns + self._steady_ahead_ns < logged_ns:
             self._steady_ahead_ns = logged_ns - now_ns
         self.seen_ns = now_ns + self._steady_ahead_ns
         return self.seen_ns
 
     def wall_ns(self) -> int:
-        """The time of day for an entry or a mount."""
+        """Return the time of day to put into a log entry or to send to a mount."""
         self._wall_ns = following(self._wall_ns, self.clock_ns())
         return self._wall_ns
 
     def continue_from(self, wall_ns: int) -> None:
-        """Continue from the last entry's time of day after an election. A large clock difference counts as a jump."""
+        """After an election, continue from `wall_ns`, the time of day of the last entry.
+
+        If this node's clock differs much from the time of day in the log, the difference counts as a clock jump.
+        """
         now_ns = self._watch_clock()
         self._wall_ns = wall_ns
         log_ahead_ns = wall_ns + self.steady_ns() - self._logged_ns() - now_ns
@@ -105,7 +114,8 @@ class NodeTime:
     def _watch_clock(self) -> int:
         """Check for a clock jump, and return the monotonic time."""
         before_ns, read_ns, now_ns = self._monotonic_ns(), self.clock_ns(), self._monotonic_ns()
-        if now_ns - before_ns > JUMP_NS // 2:  # the process was stopped between the readings
+        # The process was paused between the readings, which could be mistaken for a clock jump.
+        if now_ns - before_ns > JUMP_NS // 2:
             return now_ns
         moved_ns = read_ns - now_ns - self._ahead_ns
         self._ahead_ns = read_ns - now_ns

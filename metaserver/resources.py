@@ -57,7 +57,10 @@ class ServerResources:
         return self.changelog.last.index if self.changelog is not None else 0
 
     def position(self) -> int:
-        """Return the index of the changelog's newest record, and send it to readers at once, because a mirror is waiting."""
+        """Return the index of the changelog's newest record, for a mirror that will wait for that record.
+
+        The changelog then sends the pending records to its readers without the usual batching delay.
+        """
         return self.changelog.hurry() if self.changelog is not None else 0
 
     def cutoffs(self, volume: int) -> Cutoffs:

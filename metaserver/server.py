@@ -6,7 +6,7 @@ serve. Health checks are answered as soon as the ports are bound, and report SER
 Shutdown: hand over leadership, refuse new work, answer accepted operations, end the streams, stop the log, write a last
 checkpoint, close.
 
-A node serves clients while it leads, or as a proxy (leader/leadership.py), and administration always.
+A node always serves admin calls. It serves clients only while it is the leader or a proxy (leader/leadership.py).
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ _log = get_logger(__name__)
 #: How long the event loop may hold the GIL while a thread that has finished a sync waits for it. Python's default, 5 ms, is as
 #: long as several syncs.
 SWITCH_INTERVAL_S: Final = 0.0005
-#: Python's middle generation must stay small: with thousands of mounts, its collection stopped the node for 0.4 s.
-#: A full collection takes longer still, so only about one in a thousand is full.
+#: The thresholds of Python's garbage collector. The middle generation must stay small: with thousands of mounts, collecting it
+#: stopped the node for 0.4 s. A full collection takes longer still, so only about one collection in a thousand is full.
 GC_THRESHOLDS: Final = (20_000, 1, 370)
 
 
@@ -197,7 +197,9 @@ class Server:
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
-        Ballast(directory, self.config.reserve_bytes).release_for_emergency()  # it is refilled after the start
+        # Free a part of the reserved disk space (the ballast), so that the server can start on a full disk. It is reserved
+        # again later.
+        Ballast(directory, self.config.reserve_bytes).release_for_emergency()
         store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes, has_log=True)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(store.close)
@@ -270,7 +272,9 @@ class Server:
             await self._replicator.replayed()
         self._check_membership()
         self._check_group()
-        if self._replicator.status().index_last > 1:  # a new lone voter has just logged its first entry
+        # An existing state may be an old copy, so the server must skip slice numbers that may be in use. One entry does not
+        # imply an existing state, because a new sole voter has already logged its first entry.
+        if self._replicator.status().index_last > 1:
             self.resources.restart.choose_distance(next_slice(self.store))
         if self.config.statistics:
             self._history.load()
@@ -339,7 +343,9 @@ class Server:
         await self._health.stop()
         await self._tasks.close()
         if self._recovered and not failed:
-            self._replicator.abstain()  # otherwise the next leader, if it stops too, could hand over to this node
+            # Stop being a candidate. Otherwise the next leader, if it stops too, could transfer the leadership back to this
+            # node.
+            self._replicator.abstain()
             await self._hand_over()
             await self._drain_writes()
         self._leadership.close()
@@ -485,7 +491,8 @@ async def run_server(
     finally:
         if server is not None:
             await server.stop()
-        for number in (signal.SIGTERM, signal.SIGINT):  # only now: a second signal would interrupt the shutdown
+        # Remove the handlers last. Otherwise a second signal would interrupt the shutdown.
+        for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)
     return ExitCode.OK
 

@@ -52,7 +52,7 @@ class SettingsError(AdminError):
 
 
 def check_volume_name(name: str) -> str:
-    """Validate and return a volume's name. It is part of every object's key, so it is kept simple."""
+    """Validate and return a volume's name. Few characters are allowed, because the name is part of every object's key."""
     if not VOLUME_NAME.fullmatch(name):
         raise SettingsError(
             f"{name[:80]!r} is not a volume name: 1 to 63 letters, digits, '.', '_' and '-', the first a letter or digit"
@@ -88,7 +88,7 @@ def check_store(value: Any) -> str:
 
 
 def check_stores(changes_json: str) -> None:
-    """Check the changed settings that locate data; the state machine checks the others. Raises SettingsError."""
+    """Validate the store URLs in a change of settings. The state machine validates the other settings. Raises SettingsError."""
     try:
         changes = json.loads(changes_json)
     except (ValueError, RecursionError):
@@ -110,7 +110,7 @@ def _sources(settings: dict[str, Any]) -> list[str]:
 
 
 def has_sources(settings_json: str) -> bool:
-    """Whether these settings, or changes of settings, have `sources`. False if they are invalid."""
+    """Whether a JSON object of settings, or of changes to them, contains the key `sources`. False if the JSON is invalid."""
     try:
         return sources.SETTING in json.loads(settings_json)
     except (ValueError, TypeError, RecursionError):
@@ -238,7 +238,7 @@ def encodings_in(settings_json: str) -> frozenset[str]:
 def without_keys(settings_json: str) -> str:
     """Redact the wrapped data keys for logging.
 
-    Otherwise a leaked volume key could still unwrap the keys in an old log after it has been rotated.
+    Otherwise a leaked volume key could unwrap the data keys in old log files, even after the volume key has been rotated.
     """
     return re.sub(r'"[0-9a-f]{80}"', '"..."', settings_json)
 

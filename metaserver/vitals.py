@@ -1,7 +1,7 @@
 """Measures a node's disk, network and progress. keelfs/admin/node/health.py evaluates the measurements.
 
-An idle node writes nothing, so it syncs a small probe file to check that its disk works. The log syncs, which raft/fitness.py
-times, cannot show whether an idle disk has failed or recovered.
+The node regularly syncs a small probe file to check that its disk works. Timing the log's syncs, as raft/fitness.py does, is
+not enough: an idle node writes nothing, so it would not notice that its disk has failed or recovered.
 """
 
 from __future__ import annotations

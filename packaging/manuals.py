@@ -95,7 +95,8 @@ def write(share: Path) -> None:
     }
     for shell, name in _COMPLETIONS.items():
         files[name] = get_completion_script(prog_name="keelfs", complete_var="_KEELFS_COMPLETE", shell=shell) + "\n"
-    files[_COMPLETIONS["zsh"]] += "_keelfs_completion\n"  # zsh loads the file at the first Tab, which must complete too
+    # Zsh loads this file at the first Tab. Call the function right away, so that this first Tab also completes.
+    files[_COMPLETIONS["zsh"]] += "_keelfs_completion\n"
     for name, text in files.items():
         (share / name).parent.mkdir(parents=True, exist_ok=True)
         (share / name).write_bytes(gzip.compress(text.encode(), mtime=0) if name.endswith(".gz") else text.encode())

@@ -4,9 +4,9 @@ The kernel drops pages in order, and blocks at each page that a request has lock
 
 - A READ may be waiting for the object store. Its pages hold no data yet. So the ranges around them are dropped separately, and
   the driver repeats the read on the new contents before it answers.
-- A truncation keeps the kernel from writing the dirty pages of a mapping. It may itself be waiting for the mount that needs
-  this mount's acknowledgement, which would be a deadlock. So the wait ends early, and programs on this mount may read stale
-  pages until their own truncation has returned.
+- A truncation keeps the kernel from writing the dirty pages of a memory mapping. The truncation may be waiting for another
+  mount, which in turn waits for this mount to acknowledge the invalidation. To avoid that deadlock, the wait for the drop ends
+  early. Programs on this mount may then read stale pages until the truncation has returned.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
 """Reads from /proc whether the thread that made a request is running or being killed, and which kind of lock it waits for.
 
 The kernel sends INTERRUPT for every signal that a waiting process receives, including harmless ones, such as progress timers
-and the Go runtime's preemption. On other file systems these do not interrupt system calls on files, and programs do not expect
-it. So only a caller that is being killed is released. The kernel marks all its threads with a pending SIGKILL, whichever signal
-killed it.
+and the Go runtime's preemption. On other file systems these signals do not interrupt system calls on files, so programs do not
+expect EINTR. The driver therefore answers a request early only if its caller is being killed. Whichever signal kills a process,
+the kernel marks all its threads with a pending SIGKILL.
 
-Waiting for a lock is the exception: by fcntl(2) and flock(2), a signal ends it. The kernel also does not tell whether a record
-lock belongs to a process or to an open file description (F_OFD_SETLKW). The latter has no deadlock detection, because any
-process that has the file open can release it. The arguments of the system call in which the thread sleeps show the difference.
+A wait for a lock is the exception: fcntl(2) and flock(2) specify that any signal interrupts it.
+
+FUSE requests do not show whether a record lock belongs to a process or to an open file description (F_OFD_SETLKW). The second
+kind must be excluded from deadlock detection, because any process that has the file open can release the lock. So this module
+reads the kind from the arguments of the system call in which the thread sleeps.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _FTRUNCATE, _WRITES = {
     "x86_64": ("77", ("1", "20", "18", "296", "328", "209")),
     "aarch64": ("46", ("64", "66", "68", "70", "287", "2")),
 }.get(os.uname().machine, (None, ()))
-_POLLS_MAX: Final = 10  # checks of a thread that has made its request but does not sleep yet
+_POLLS_MAX: Final = 10  # how often to poll a thread that has sent its request but is not asleep yet
 _POLL_S: Final = 0.001
 _SLEEP_TIMEOUT_S: Final = 1.0
 _YIELD_S: Final = 0.0001
@@ -71,8 +73,11 @@ def is_busy(pid: int) -> bool:
 
 
 def wait_until_run(pid: int, until_s: float) -> None:
-    """Block until a thread has processed the answer that has woken it: it sleeps again, or has used enough CPU time. Returns
-    at once if we cannot see the thread, and at `until_s` at the latest."""
+    """Block until a thread has processed the answer that woke it, or until the monotonic time `until_s`.
+
+    The answer counts as processed once the thread sleeps again, or has used _WAKE_CPU_NS of CPU time. Returns at once if the
+    thread is not visible in /proc.
+    """
     first_ns = None
     while time.monotonic() < until_s and is_busy(pid):
         try:
@@ -92,7 +97,10 @@ def parse_exiting(stat: str) -> bool:
 
 
 def parse_killed(stat: str) -> bool:
-    """Whether /proc/PID/stat shows a thread that exits because of a signal. Its field 52 has the form of waitpid's status."""
+    """Return whether /proc/PID/stat shows a thread that is exiting because of a signal.
+
+    Field 52 of that file is the exit status, encoded as by waitpid(2).
+    """
     return parse_exiting(stat) and os.WIFSIGNALED(int(stat.rpartition(")")[2].split()[49]))
 
 
@@ -109,8 +117,8 @@ def was_killed(pid: int) -> bool:
 def _parse_stat_if_exiting(pid: int, parse: Callable[[str], bool]) -> bool:
     """Apply `parse` to /proc/PID/stat if the thread has released its memory, and otherwise return False.
 
-    An exiting thread releases its memory before it closes its files. Reading the file of any other thread could deadlock: in
-    many kernels, execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for.
+    An exiting thread releases its memory before it closes its files. Reading /proc/PID/stat of a thread that is not exiting
+    could deadlock: in many kernels, execve(2) closes files while it holds a lock that this read needs.
     """
     try:
         if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():

@@ -54,7 +54,7 @@ class Init(NamedTuple):
     major: int
     minor: int
     max_readahead: int
-    flags: int  # both halves
+    flags: int  # `flags` and `flags2` of the request, combined into 64 bits
 
 
 class Forget(NamedTuple):
@@ -446,7 +446,10 @@ def decoders(flags: int) -> dict[Opcode, Decoder]:
 
 
 def batch_forget(frame: Frame, end: int) -> list[tuple[int, int]]:
-    """The (nodeid, nlookup) pairs of a BATCH_FORGET. Dropping the kernel's caches sends hundreds of thousands of them."""
+    """Decode a BATCH_FORGET into (nodeid, nlookup) pairs.
+
+    When the kernel drops its caches, it sends hundreds of thousands of pairs.
+    """
     start = _START + p.BATCH_FORGET_IN.size
     if end < start:
         raise _too_short("BatchForget", end, start)

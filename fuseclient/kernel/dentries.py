@@ -1,8 +1,9 @@
 """Tracks the names (dentries) that the kernel has cached, and for how long it may use each one without a lookup.
 
-The kernel detaches the mounts on and below every name that it drops. It drops all names when it is told to start a new epoch,
-and one name when its lookup fails. So the driver never sends FUSE_NOTIFY_INC_EPOCH. It expires the names in this table one by
-one (notify.py), and answers a failed lookup of such a name with the inode that the kernel already has (routes.py).
+When the kernel *drops* a name, it detaches the mounts on and below that name. *Expiring* a name only forces a new lookup.
+FUSE_NOTIFY_INC_EPOCH would drop all names, so the driver never sends it, and expires the names in this table one by one instead
+(notify.py). A failed lookup also drops its name, so the driver answers a failed lookup of a name in this table with the inode
+that the kernel already has (routes.py).
 
 To expire a name, the kernel needs the lock of its directory. A change in that directory holds the lock while it waits for the
 other mounts, so a notification can be blocked for long (gates.py). Three rules make that rare:
@@ -10,10 +11,11 @@ other mounts, so a notification can be blocked for long (gates.py). Three rules 
 - A name that the kernel would look up anyway needs no notification.
 - The names in a *contended* directory, which another mount has just changed, get a cache lifetime of zero.
 
-The kernel has one name for a directory, and keeps it after it has expired. When a lookup finds the directory in another parent,
-the kernel moves that name. It cannot do so while any rename(2) between two directories is under way, and the call fails with
-ESTALE (__d_unalias in fs/dcache.c). So the driver drops the former name before it answers. If the caller itself has locked the
-former parent, that drop comes too late. The kernel then repeats the call once, so the caller's next lookup waits for the drop.
+The kernel has only one name for a directory, and keeps that name even after it has expired. When a lookup finds the directory
+in another parent, the kernel moves the name there. While any rename(2) between two directories is under way, that is
+impossible, and the system call fails with ESTALE (__d_unalias in fs/dcache.c). So the driver drops the former name before it
+answers the lookup. If the caller itself has locked the former parent, the drop cannot finish in time. The kernel then retries
+the system call once, and the driver makes the lookup of that retry wait for the drop.
 """
 
 from __future__ import annotations
@@ -41,11 +43,12 @@ _WAKEUP_MARGIN_S: Final = CACHED_S
 _CONTENDED_MAX: Final = 20_000
 _SWEEP_MIN: Final = 10_000
 
-#: The inode, the time when the name expires, and `replies.identity_of`. A plain tuple, which the garbage collector ignores.
-#: Inode 0 is a placeholder for a name in a rename. It stays if the rename fails.
+#: The inode, the time when the name expires, and the result of `replies.identity_of`. This is a plain tuple, so that the
+#: garbage collector does not track it. Inode 0 marks a placeholder that `before_rename` has added. The placeholder stays if the
+#: rename fails.
 Dentry: TypeAlias = tuple[int, float, int]
 Place: TypeAlias = tuple[int, bytes]  # a parent and a name
-_DIRECTORY: Final = stat.S_IFDIR >> 12  # in the lowest four bits of an identity
+_DIRECTORY: Final = stat.S_IFDIR >> 12  # the file type of a directory, as in the lowest four bits of `identity_of`
 _MISSING: Final[Dentry] = (0, 0.0, 0)
 
 _log = get_logger(__name__)
@@ -67,7 +70,7 @@ class Dentries:
         self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
         self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # by directory: when it stops being contended
-        self._places: dict[int, Place] = {}  # the last name of each directory
+        self._places: dict[int, Place] = {}  # by directory: its most recent parent and name
         self._forgotten = 0
 
     def __len__(self) -> int:
@@ -132,9 +135,11 @@ class Dentries:
     def before_rename(self, *places: Place) -> None:
         """Prepare for a rename by giving both its names the longer of their lifetimes.
 
-        The kernel moves the lifetime along with the file, and another mount may change the new name before the reply. Without
-        an entry here, that change would cause no notification. If a directory is involved, the names are entered even without a
-        lifetime, so that a drop that is still queued skips them, and does not detach the mounts below.
+        The kernel transfers the old name's lifetime to the new name, and another mount may change the new name before the
+        reply. Without an entry in this table, that change would cause no notification.
+
+        If a directory is involved, the names are added even if they have expired. A drop that is still queued skips the names
+        in this table, and so does not detach the mounts below the directory.
         """
         until_s = max((self.get(*place) or _MISSING)[1] for place in places)
         if until_s <= self._clock() and not self.has_directory(places):
@@ -192,7 +197,9 @@ class Dentries:
         return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())
 
     def note_evicted(self, inodes: int) -> None:
-        """Count inodes that the kernel has evicted. Their names are removed when they are a third of the table."""
+        """Count inodes that the kernel has evicted. Once they make up a third of all inodes, remove their names
+        from the table.
+        """
         self._forgotten += inodes
         if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):
             return

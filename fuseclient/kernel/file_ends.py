@@ -1,9 +1,10 @@
 """Makes sure that the kernel learns the new end of a file that another mount has shortened.
 
-No notification sets a size. A program that reads below the old size causes only a READ, and the kernel treats a short answer as
-the end of the file. But it ignores that end if the READ was *overtaken*: if the inode was invalidated, written or given new
-attributes after the READ began. It then returns zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has
-accepted the end from one short answer, it also ignores the ends in all other READs that are in flight.
+No notification can set a file's size. A program that reads below the old size causes only a READ, and the kernel treats a short
+answer as the end of the file. But the kernel ignores that end if the READ was *overtaken*, which means that the inode was
+invalidated, written or given new attributes after the READ began. The program then reads zeros up to the old size
+(fuse_read_update_size in fs/fuse/file.c). Once the kernel has accepted the end from one short answer, it also ignores the ends
+in all other READs that are in flight.
 
 A READ keeps its pages locked, so a page drop that has overtaken it cannot finish. While a drop is in progress, the driver
 therefore assumes that every short READ was overtaken. Such a READ, or one that a change on this mount has overtaken, starts a
@@ -31,7 +32,7 @@ from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.page_drops import PageDrops
 from keelfs.fuseclient.kernel.replies import inval_inode
 
-#: How long a step of a round waits after its last event. Other mounts' changes wait as long.
+#: How long a step of a round waits after its last event. Changes by other mounts are delayed during that time.
 DEFER_S: Final = 0.4
 _POLL_S: Final = 0.001
 
@@ -46,11 +47,12 @@ class _Round:
     refused: list[tuple[range, int]] = field(default_factory=list)
     awaited: set[int] = field(default_factory=set)  # the callers of refused READs, until their retries arrive
     held: dict[int, int] = field(default_factory=dict)  # by offset: where the data of each held retry ends
-    #: Callers whose retry returned a full page, and which may go on to the next. The value is whether the caller was asleep at
-    #: the last poll.
+    #: Callers whose retry returned a full page, so that they may read the next page too. The value is whether the caller was
+    #: asleep at the last poll.
     advancing: dict[int, bool] = field(default_factory=dict)
-    passed: set[int] = field(default_factory=set)  # the offsets of those pages. Each prolongs the round only once
-    reading: set[int] = field(default_factory=set)  # advancing callers, while their next READ waits for its data
+    # The offsets of the retries that returned a full page. Each offset extends the round only once.
+    passed: set[int] = field(default_factory=set)
+    reading: set[int] = field(default_factory=set)  # formerly advancing callers whose next READ is waiting for data
     end: int | None = None  # where the data of the READ that was answered in step 2 ends
     caller: int = 0  # the thread that sent that READ
     is_processed: bool = False  # the kernel has processed that answer
@@ -78,7 +80,7 @@ class FileEnds:
     """Tracks the files of one mount whose size in the kernel may be too large, and runs their rounds. Keyed by node id."""
 
     def __init__(self, pages: PageDrops) -> None:
-        self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
+        self.old_sizes: dict[int, int] = {}  # by changed file: the largest size that the kernel may still have cached
         self._pages = pages
         self._rounds: dict[int, _Round] = {}
 
@@ -97,7 +99,7 @@ class FileEnds:
         return nodeid in self._rounds
 
     def begin_wait(self, nodeid: int, pid: int) -> None:
-        """Record that a READ waits for its data. Its caller is asleep, but has not finished."""
+        """Record that a READ is waiting for data, so that the round does not mistake the sleeping caller for a finished one."""
         current = self._rounds.get(nodeid)
         if current is not None and current.advancing.pop(pid, None) is not None:
             current.reading.add(pid)
@@ -168,8 +170,8 @@ class FileEnds:
             current.watch_advancing()
             is_over = not (current.awaited or current.held or current.advancing or current.reading)
             if is_overdue:
-                # The missing retries will not come, because no program was waiting for those read-aheads. If READs were held
-                # because of them, extend the round so that they can be answered.
+                # The missing retries will not come, because no program was waiting for those read-aheads. If other READs were
+                # held back to wait for these retries, extend the round so that the held READs can be answered.
                 is_over = not (current.awaited and current.held)
                 current.awaited.clear()
                 current.until_s = monotonic() + DEFER_S

@@ -1,16 +1,17 @@
 """Keeps programs away from outdated names while the kernel cannot be made to drop them.
 
 To drop a name, the kernel needs the lock of its directory. A change in that directory holds the lock until the other mounts
-have acknowledged it, and they may be in the same position. So an acknowledgement must never wait for that lock.
+have acknowledged the change. Those mounts may likewise hold their own lock while they wait for this mount. So an
+acknowledgement that waited for the lock could deadlock.
 
-Instead, the driver closes the directory's *gate*: it invalidates the directory's attributes, which needs no lock. Before the
-kernel uses any name there, it checks the permission to search, and so sends a GETATTR. The driver holds that request until the
-names are dropped. No new call can see them, so the mount may acknowledge.
+Instead of waiting, the driver closes the directory's *gate*: it invalidates the directory's attributes, which needs no lock.
+Before the kernel uses any name in the directory, it checks the search permission, and so sends a GETATTR. The driver holds that
+request until the outdated names are dropped. No new system call can see these names, so the mount may acknowledge.
 
-A call that was already past the gate also checks permissions, but with the directory locked. Delaying it would block the drop
-that it waits for. The two GETATTRs are identical, and only the caller's kernel stack tells them apart. If the mount may not
-read the stack, the caller waits until the gate has been closed for CACHED_S. With the default --entry-cache, the names have
-expired by then.
+A system call that was already past the gate also checks permissions, but with the directory locked. Its GETATTR must not be
+held, because the drop needs that lock. Both kinds of GETATTR look identical, and only the caller's kernel stack tells them
+apart. If the mount may not read the stack, the caller waits until the gate has been closed for CACHED_S. With the default
+--entry-cache, the names have expired by then.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Gates:
 
     def __init__(self, pending: Callable[[], list[asyncio.Future[None]]], invalidate: Callable[[int], None]) -> None:
         self.closed: dict[int, float] = {}  # by directory: when a name in it last became outdated, or the gate was closed
-        self._outdated: set[int] = set()  # the directories with queued notifications, whose gates are open
+        self._outdated: set[int] = set()  # directories that have queued notifications and an open gate
         self._pending = pending
         self._invalidate = invalidate
         self._waiting: list[asyncio.Future[None]] = []
@@ -54,7 +55,7 @@ class Gates:
             self.close()
 
     def close(self) -> None:
-        """Close the gates of all directories with queued notifications, until none is queued any more."""
+        """Close the gates of all directories with queued notifications. The gates reopen when all notifications are written."""
         were_open = not self.closed
         while self._outdated:
             directory = self._outdated.pop()

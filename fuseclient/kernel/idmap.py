@@ -1,9 +1,9 @@
 """Identifies callers on a mount with the option `idmap` (docs/reference/filesystem.md#id-mapped-mounts).
 
-With ALLOW_IDMAP, the kernel sends a uid and a gid only in requests that create an inode, even through a mount without a map. A
-request does not show which mount it came through. So the IDs are read from /proc, on the assumption that a container's mounts
-have the map of its user namespace. This guess must never grant a permission, so it is used only for requests that the kernel
-has already checked.
+With ALLOW_IDMAP, the kernel sends a uid and a gid only in requests that create an inode. That holds even for a mount without an
+ID map, and a request does not show which mount it came through. So the IDs are read from /proc, on the assumption that a
+container's mounts use the ID map of the container's user namespace. This guess must never grant a permission, so it is used
+only for requests whose permissions the kernel has already checked.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Moves the reading of /dev/fuse from the event loop to a thread while large WRITEs arrive.
 
-The kernel copies a request in the reader's system call, and one long WRITE is usually followed by another. The thread reads
-into a new `bytes`, which the write path keeps (dirty_extent.py). There is one reader at a time, so requests stay in order.
+The kernel copies a request's data during the read(2) call, which for a long WRITE would hold up the event loop. One long WRITE
+is usually followed by another, so the thread takes over after the first. It reads each request into a new `bytes`, which the
+write path can keep without a copy (dirty_extent.py). There is one reader at a time, so requests stay in order.
 """
 
 from __future__ import annotations
@@ -54,7 +55,11 @@ class Intake:
         self._thread.run(_next_request, self._fd).add_done_callback(on_read)
 
     def stop(self) -> None:
-        """Stop delivering requests. If the thread still reads one, it stays unanswered, and a successor gets it again."""
+        """Stop delivering requests.
+
+        A request that the thread reads after this call stays unanswered. After a takeover, the kernel resends it to the new
+        worker.
+        """
         self._is_stopped = True
         asyncio.get_running_loop().remove_reader(self._fd)
 

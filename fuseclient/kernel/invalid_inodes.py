@@ -1,18 +1,18 @@
-"""Keeps invalidations from making the kernel ignore the attributes for which it has asked.
+"""Omits or delays invalidations that would make the kernel ignore the answer to a pending GETATTR.
 
-The kernel ignores the answer to a GETATTR if the inode is invalidated between the creation of the request and the moment when
-the caller wakes up. The call goes on with the size and the mode from before (fuse_change_attributes in fs/fuse/inode.c). After
-an earlier change these are out of date: a read would stop at the old end of the file. So the driver invalidates only what the
+The kernel ignores the answer to a GETATTR if the inode is invalidated after the request is created and before the caller wakes
+up. The system call then continues with the previously cached size and mode (fuse_change_attributes in fs/fuse/inode.c). If an
+earlier change has made these stale, a read would stop at the old end of the file. So the driver invalidates only what the
 kernel has cached:
 - If the kernel has received nothing to cache since the last invalidation, the next invalidation is omitted. The kernel would
   then accept an answer that is older than the change. So the driver repeats the requests that were in flight, or sends the
   invalidation just before their answers.
 - If an answer has just been sent, the invalidation waits until the caller has run.
 
-This cannot cover every case. Pages must be dropped when a lease ends, even if a GETATTR is waiting for the servers, and each
-notification that drops pages also voids that request (fuse_reverse_inval_inode). Nothing repairs the call afterwards: no
-notification sets a mode, and read(2) returns any error of its GETATTR instead of trying again. docs/reference/filesystem.md
-lists what remains.
+This cannot cover every case. Pages must be dropped when a lease ends, even if a GETATTR is waiting for the servers. Each
+notification that drops pages also makes the kernel ignore the answer to that GETATTR (fuse_reverse_inval_inode). The driver
+cannot correct this afterwards: no notification sets a mode, and failing the GETATTR would make read(2) fail instead of
+retrying. docs/reference/filesystem.md lists the remaining cases.
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ class InvalidInodes:
         self.inodes: dict[int, bool] = {}  # the value is True if the inode's pages were dropped too
         self.tick = 0  # counts the omitted invalidations
         self._omitted: dict[int, int] = {}  # by inode: the tick of its last omitted invalidation
-        #: By thread, until its next request: the time of its last answer, and the inodes in it.
+        #: Threads that may not have processed their last answer yet. Maps a thread ID to the time of that answer and the inodes
+        #: in it. The thread's next request removes the entry.
         self.waking: BoundedMap[int, tuple[float, Collection[int]]] = BoundedMap(_RECENT_MAX)
-        #: Inodes whose attributes were sent in the answer to a change, such as SETATTR or LINK. The kernel accepts these
-        #: attributes even after a newer invalidation, which then has had no effect. So no invalidation of such an inode is
-        #: omitted until the kernel asks for its attributes again.
+        #: Inodes whose attributes were sent in the answer to a change, such as SETATTR or LINK. The kernel accepts such an
+        #: answer even after a newer invalidation, so it may still have attributes cached. Invalidations of these inodes are
+        #: therefore always sent, until the kernel asks for the attributes again.
         self._changed: BoundedMap[int, None] = BoundedMap(_RECENT_MAX)
-        self._repaid_s = 0.0  # the time at which the waits so far will have fallen to _WAITING_SHARE
+        self._repaid_s = 0.0  # when the waits so far will amount to only _WAITING_SHARE of the elapsed time
 
     def must_invalidate(self, ino: int, *, data: bool) -> bool:
         """Return whether an invalidation must be sent, and if so, record it as sent. With `data`, it drops the pages too.
@@ -65,8 +66,8 @@ class InvalidInodes:
     def _wait_for_callers(self, ino: int) -> None:
         """Block until the kernel has processed the recent answers about an inode.
 
-        The callers only need to be scheduled for that. This blocks the event loop on purpose, because later answers and
-        acknowledgements rely on the invalidation having been sent.
+        The wait is short, because the calling threads only need to be scheduled. It blocks the event loop on purpose, because
+        later answers and acknowledgements rely on the invalidation having been sent.
         """
         now_s = monotonic()
         # Recent waits count as a debt that shortens this one, which keeps their sum within _WAITING_SHARE.
@@ -101,7 +102,10 @@ class InvalidInodes:
                 self._changed.put(ino, None)
 
     def note_cache_fill(self, ino: int, *, acls: bool) -> None:
-        """Record that the kernel may cache pages of an invalid inode, or its ACLs, which count as attributes."""
+        """Record that the kernel may cache pages of an invalidated inode again, or with `acls`, its ACLs.
+
+        Cached ACLs count as cached attributes.
+        """
         if acls:
             del self.inodes[ino]
         else:

@@ -4,7 +4,8 @@ A result that is available at once is sent at once. That includes the result of 
 other awaitable is answered when it is done, in any order. No request can stop the loop: an FsError is sent as its errno, and
 any other exception is logged and sent as EIO.
 
-A caller that is killed while it waits is released (waiting.py), and the operation continues without it.
+If a caller is killed while it waits, its request is answered early so that it can exit (waiting.py). The operation keeps
+running.
 
 Threads send the long answers to READ, because the kernel copies the data in the sender's system call. Likewise, a thread
 reads long WRITEs (intake.py).
@@ -70,8 +71,8 @@ log = get_logger(__name__)
 _TRANSIENT_ERRNOS: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _DISCONNECTED_ERRNOS: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
 _REPEATABLE: Final = frozenset((Opcode.GETATTR, Opcode.STATX, Opcode.LOOKUP, Opcode.READDIRPLUS))
-#: Requests with which the kernel caches pages or ACLs of the inode. It creates the cache entries before it sends the request,
-#: and keeps some of them even after an error.
+#: Requests whose answers the kernel caches as pages or ACLs of the inode. The kernel creates the cache entries before it sends
+#: the request, and keeps some of them even after an error.
 _FILLS_CACHE: Final = frozenset(
     (Opcode.READ, Opcode.WRITE, Opcode.READDIR, Opcode.READDIRPLUS, Opcode.READLINK, Opcode.GETXATTR)
 )
@@ -221,7 +222,7 @@ class KernelDriver:
         if self._senders is not None:
             senders, self._senders = self._senders, None
             senders.close()
-            # Wait for the threads, because the owner may close the descriptor as soon as `serve` returns.
+            # Wait for the threads, because the caller of `serve` may close the descriptor as soon as `serve` returns.
             await asyncio.to_thread(senders.join)
         await self._intake.close()
         await asyncio.to_thread(self._notifier.close)
@@ -248,7 +249,7 @@ class KernelDriver:
             if size >= LONG_REQUEST_BYTES and self._senders is not None:
                 self._intake.read_in_thread(self._on_readable, self._receive_from)
                 self._receive(size)
-                return  # the intake reads the next requests, and two readers could reorder them
+                return  # the intake thread reads the next requests, and a second reader could reorder them
             if self._receive(size) > until_s:
                 return
 
@@ -306,9 +307,9 @@ class KernelDriver:
             if (renewal := self._check_lease()) is None:
                 value = route.call(self._ctx, ino, request, caller)
             else:
-                # The call must wait for the lease's renewal, but a WRITE's data is a view of the buffer that the next request
-                # overwrites. Copy it. Open files keep the lease renewed, so this happens only with a handle of an earlier
-                # worker.
+                # The call must wait for the lease's renewal. A WRITE's data is a view of the buffer that the next request
+                # overwrites, so copy the data. This is rare: the lease is kept renewed while files are open, so it happens only
+                # with a handle that was opened before a takeover.
                 if opcode == Opcode.WRITE:
                     request = request._replace(data=memoryview(bytes(request.data)))
                 value = _call_async(functools.partial(route.call, self._ctx, ino, request, caller), after=renewal)
@@ -413,7 +414,8 @@ class KernelDriver:
             # An answer that has already waited for a page drop has a context of its own, and does not wait again. Otherwise a
             # file that keeps changing could delay it forever.
             if ctx.pages.busy and ctx is self._ctx and self._delay_for_pages(unique, route, ino, request, caller, value):
-                self._set_attempt(unique, attempt)  # the delay has made a new Pending, which must not be repeated again
+                # The delay has created a new Pending; without this, a retry could be repeated again.
+                self._set_attempt(unique, attempt)
                 return
             # The inode was invalidated while the request waited. The caller may still get the result, but if the kernel cached
             # it, later calls would see it too.
@@ -439,7 +441,7 @@ class KernelDriver:
         """Return whether to repeat a request because its attributes may predate an omitted invalidation (invalid_inodes.py).
 
         If the request cannot be repeated, send that invalidation now, so that the kernel ignores the attributes. The GETATTR of
-        a set-id file is never repeated, because only the first call makes the check of programs.py.
+        a set-id file is never repeated, because a second attempt would skip the check that protects execve(2) (programs.py).
         """
         route = pending.route
         outdated = [ino for ino in _inodes_in_answer(route, value) if self._invalid.was_omitted(ino, pending.omitted_tick)]
@@ -477,8 +479,8 @@ class KernelDriver:
     def _blockers(self, ino: int) -> Blockers:
         """Return the pending requests that may block a drop of the file's pages, and mark the READs among them as outdated.
 
-        The drop skips the pages of these READs, so they must be repeated, or they would fill the cache with old data. A READ is
-        repeated only once. After that it is left out here, and the drop waits for it.
+        The drop skips the pages of these READs, so the READs must be repeated, or they would fill the cache with old data. A
+        READ is repeated only once. A repeated READ is not returned, so the drop waits for it.
         """
         reads, truncating = [], False
         for unique, (_, route, request_ino, request, *_, attempt) in self._pending.items():
@@ -537,7 +539,7 @@ class KernelDriver:
             log.error("%s failed", route.opcode.name, exc_info=error)
         # After a failed LOOKUP the kernel would drop the name, and detach the mounts below it (dentries.py).
         if route.opcode == Opcode.LOOKUP and (reply := reply_keeping_name(self._ctx, unique, ino, request, code)):
-            with contextlib.suppress(OSError):  # as in `_send_error`
+            with contextlib.suppress(OSError):  # the request is already answered or withdrawn, or the mount is gone
                 self._send(unique, route, ino, caller.pid, None, reply)
             return
         # After a failed direct write, the kernel may send a truncation that must be refused (truncations.py).
@@ -550,7 +552,9 @@ class KernelDriver:
             self._ctx.operations.expect_repeated_lookups(caller.pid)
         self._send_error(unique, code)
         if route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
-            self._ctx.truncations.forget(ino, request.fh)  # only now: until the answer, a successor would need the mark
+            # Forget the handle's failed write only after the answer. If this worker died before answering, its successor would
+            # need that record to refuse the resent truncation.
+            self._ctx.truncations.forget(ino, request.fh)
 
     def _send_error(self, unique: int, code: int) -> None:
         self._last_error = (unique, code)
@@ -558,7 +562,8 @@ class KernelDriver:
         try:
             os.write(self.fd, replies.error(unique, code))
         except OSError as failure:
-            # ENOENT, EINVAL: already answered or withdrawn. Otherwise the mount is gone, and the next read reports it.
+            # ENOENT and EINVAL mean that the request is already answered or withdrawn. Any other error means that the mount is
+            # gone, which the next read of the descriptor reports.
             log.debug("the kernel did not accept an error reply: %s", failure)
 
     # --- requests that the driver handles itself
@@ -669,7 +674,10 @@ def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
 
 
 async def _call_async(call: Callable[[], Any], *, after: Awaitable[None] | None = None) -> Any:
-    """Make a call from a coroutine, once `after` is done, so that a failure becomes the answer to the request."""
+    """Await `after`, if given, and then return the result of `call()`.
+
+    Because this is a coroutine, an exception from `call` is stored in the request's future, and is sent as an error reply.
+    """
     if after is not None:
         await after
     return await result_of(call())

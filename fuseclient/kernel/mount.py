@@ -62,8 +62,10 @@ class MountOptions:
     nosymfollow: bool = False
     nodiratime: bool = False
     selinux: tuple[str, ...] = ()
-    atime: str = "relatime"  # or noatime, strictatime: for display only, because the file system itself maintains access times
-    sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself implements both
+    # "relatime", "noatime" or "strictatime". This is for display only, because KeelFS maintains access times itself.
+    atime: str = "relatime"
+    # `sync` and `dirsync` are passed to the kernel so that findmnt shows them. KeelFS implements both itself.
+    sync: bool = False
     dirsync: bool = False
     nonempty: bool = False  # allow a mountpoint that is not empty
     idmap: bool = False  # allow ID-mapped mounts of this one; negotiated in INIT
@@ -84,7 +86,10 @@ class KernelMount:
         self.device = device
 
     def set_read_ahead(self) -> None:
-        """Set the kernel's read-ahead, if permitted: otherwise reads are 128 KiB. Call it after INIT is answered."""
+        """Set the kernel's read-ahead size. Call this after INIT is answered.
+
+        If this process lacks the permission, read-ahead stays at the default of 128 KiB.
+        """
         if self.device is None:
             return
         try:
@@ -93,14 +98,17 @@ class KernelMount:
             log.debug("read-ahead stays at the kernel's default: %s", failure)
 
     def unmount(self) -> None:
-        """Unmount and wait for the kernel. It may need answers meanwhile: do not call this on the thread that serves them."""
+        """Unmount, and block until the kernel is done.
+
+        The kernel may send requests meanwhile, so calling this on the thread that serves requests could deadlock.
+        """
         mount_entry = mounted_at(self.path)
         if mount_entry is None or mount_entry.device != self.device:
             return  # already unmounted, or replaced by another mount
         unmount(self.path, lazy=True)
 
     def close(self) -> None:
-        """Close the descriptor. If the mount still exists, it is dead afterwards."""
+        """Close the descriptor. If the mount still exists, accesses to it fail from then on."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
@@ -125,7 +133,10 @@ def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = Non
 
 
 def mount_over(path: str, options: MountOptions) -> KernelMount:
-    """Mount as root on an absolute path without accessing it. A dead mount may be there; it stays below the new one."""
+    """Mount as root on an absolute path, without accessing the path.
+
+    If the path has a mount whose process has died, that mount stays below the new one.
+    """
     fd = _mount_as_root(path, options)
     mount_entry = mounted_at(path)
     return KernelMount(path, fd, mount_entry.device if mount_entry else None)
@@ -335,9 +346,9 @@ def _helper_error(process: subprocess.CompletedProcess[str]) -> str:
 def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: bool = False) -> None:
     """Unmount a path. Raises MountError.
 
-    With `lazy`, detach the mount at once; it ends when its last user is gone. Pass `dead` if the mount's process has died. Its
-    requests are then aborted, which releases the callers. That can include the mount's process itself, if it was killed while
-    it made the kernel drop pages.
+    With `lazy`, detach the mount at once; it ends when its last user is gone. Pass `dead` if the mount's process has died.
+    Pending requests are then aborted, which unblocks the processes that wait for them. The mount's own process can be one of
+    these, if it was killed during a notification that drops pages.
     """
     path = os.path.abspath(mountpoint)  # not realpath, which would access a mount that may be dead
     if mounted_at(path) is None:

@@ -40,8 +40,8 @@ WANTED: Final = (
     | InitFlag.INIT_EXT
     | InitFlag.HAS_EXPIRE_ONLY
     | InitFlag.DIRECT_IO_ALLOW_MMAP
-    | InitFlag.HAS_RESEND  # another process can take over the mount and request the unanswered requests again
-    | InitFlag.HAS_SYNCFS  # sync(2) and syncfs(2) reach the mount, if root has started it
+    | InitFlag.HAS_RESEND  # after a takeover, the kernel can resend the unanswered requests to the new worker
+    | InitFlag.HAS_SYNCFS  # sync(2) and syncfs(2) reach the mount, provided that root has started the mount
 )
 
 
@@ -62,8 +62,8 @@ class DriverOptions(NamedTuple):
     def without_opens(self) -> DriverOptions:
         """Return the options for a mount without OPEN requests (keelfs/client/snapshot_calls.py).
 
-        Forwarded locks and atomic O_TRUNC need OPEN, so the kernel handles both itself. Listings always include attributes,
-        which saves a LOOKUP for each file, however much later it is read.
+        Forwarded locks and atomic O_TRUNC need OPEN, so the kernel handles both itself. Listings always include attributes, so
+        a listed file needs no LOOKUP, even if it is read much later.
         """
         needing_opens = int(InitFlag.POSIX_LOCKS | InitFlag.FLOCK_LOCKS | InitFlag.ATOMIC_O_TRUNC)
         return self._replace(wanted=self.wanted & ~needing_opens, adaptive_readdirplus=False, nodes=UncountedNodes)

@@ -66,7 +66,10 @@ class NodeTable:
             self._overflow(len(counts) - old_count)
 
     def _overflow(self, added: int) -> None:
-        """Prune four inodes for each new one, because the kernel keeps some."""
+        """Count inodes that were added above NODES_MAX, and ask the kernel to evict a batch once there are enough.
+
+        The batch has four inodes for each added one, because the kernel does not evict inodes that are in use.
+        """
         self._excess += added
         if self.prune is not None and 4 * self._excess * _PRUNED_EVERY >= NODES_MAX:
             self._excess = 0
@@ -96,7 +99,10 @@ class NodeTable:
 
 
 class UncountedNodes(NodeTable):
-    """A node table for a mount that keeps nothing per inode. It needs no memory, and assumes that the kernel has them all."""
+    """A node table that counts nothing, for a mount that keeps no state per inode.
+
+    It needs no memory, and assumes that the kernel references every inode.
+    """
 
     __slots__ = ()
     is_exact = False

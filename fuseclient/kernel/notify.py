@@ -5,18 +5,19 @@ waits for our answer may hold that lock or those pages, so writing these notific
 Instead, the loop queues them and threads write them. Names and pages have separate threads, because an answer may have to wait
 for a page drop (see below) while its request holds the directory lock that blocks the thread for names.
 
-Invalidating only the attributes of an inode waits for no request, and needs no thread. This matters when a file is opened after
-another mount has closed it: the kernel must not use the cached size, for which it does not ask again on open. All answers that
-are sent after the notification reach a kernel that has processed it.
+Invalidating only the attributes of an inode never blocks, so the event loop writes that notification itself. The kernel has
+therefore processed it before any later answer arrives. This matters when a file is opened after another mount has closed it:
+the kernel does not ask for the size again on open, so the cached size must already be invalid.
 
-A program may see a file's new size only after the old pages are gone. The last of them is padded with zeros, and a reader at
-the end of the file would get these instead of what another mount has appended. So answers with attributes wait until the pages
-are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that takes too long, the attributes are sent in a way
-that the kernel does not cache them (`void_if_dropping`).
+A program may see a file's new size only after the old pages are gone. The last old page is padded with zeros, which a reader
+would get instead of the data that another mount has appended. So answers with attributes wait until the pages are dropped
+(`dropped`; AFTER_PAGES in routes.py lists these answers). If that takes too long, the answer is sent, but the kernel is made to
+ignore its attributes (`void_if_dropping`).
 
-A name is dropped only if it has changed, because a drop detaches the mounts on it. Other names are expired (dentries.py). Where
-the kernel cannot be notified, the acknowledgement waits until the names have expired by themselves. It never waits for the lock
-of a directory (gates.py).
+A name is dropped only if it has changed, because a drop detaches the mounts on it. Other names are only expired, which forces a
+new lookup (dentries.py). Where the kernel cannot be notified, the mount acknowledges an invalidation only after the names have
+timed out. An acknowledgement never waits for the lock of a directory. If a drop is blocked by that lock, the directory's *gate*
+is closed, which holds up new path lookups there (gates.py).
 
 Each inode or name is queued once, so the queues cannot outgrow the kernel's caches.
 """
@@ -145,8 +146,11 @@ class NameNotifier:
 
 
 class KernelNotifier:
-    """Sends the notifications of one mount. `dentries` is None if the driver does not track names; they must then expire within
-    CACHED_S."""
+    """Sends the notifications of one mount.
+
+    `dentries` is None if the driver does not track the kernel's names. The driver must then give names a lifetime of at most
+    CACHED_S.
+    """
 
     def __init__(self, channel: NotifyChannel, nodes: NodeTable, dentries: Dentries | None) -> None:
         self._channel = channel
@@ -156,18 +160,20 @@ class KernelNotifier:
         self._started = False
         self._closed = False
         self._expired_s = 0.0  # when all outdated names that got no notification will have expired
-        self.pages = PageDrops(self._drop)  # contents of files, listings of directories
-        self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
+        self.pages = PageDrops(self._drop)  # drops cached file contents and directory listings
+        # Drops byte ranges; has its own threads, because those of `pages` may all be blocked.
+        self._ranges = PageDrops(self._write)
         self.names = NameNotifier(self._write)
-        # The former names of moved directories need their own thread. A lookup waits for them while it holds a directory lock,
-        # which may be blocking the thread of `names`.
+        # The former names of moved directories are dropped by a separate thread. A lookup waits for such a drop while it holds
+        # a directory lock, and that lock may be blocking the thread of `names`.
         self.former_names = NameNotifier(self._write)
         self.gates = Gates(self._names_settled, partial(self.invalidate_inode, data=False))
         self.ends = FileEnds(self.pages)
-        self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
+        # Recent invalidations, by which the driver detects stale answers. Includes inodes that the kernel does not have yet.
+        self.invalidated: Overtakes[int] = Overtakes()
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
-        self.names_being_dropped: list[Place] = []  # a thread may be writing a drop of each
+        self.names_being_dropped: list[Place] = []  # names for which a thread may be writing a drop right now
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes in the kernel's cache whose ACLs may have changed unnoticed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
@@ -210,16 +216,17 @@ class KernelNotifier:
 
     def _invalidate_attributes(self, nodeid: int, *, and_pages: bool = False) -> None:
         """Invalidate an inode's attributes now. With `and_pages`, also queue a drop of its pages."""
-        # During a round of file_ends.py, an invalidation would make the kernel ignore the end of the file again. The page drop
-        # that follows the round takes its place.
+        # While file_ends.py makes the kernel accept a shortened file's new end (a "round"), an invalidation would make the
+        # kernel ignore that end again. So send none. The page drop after the round invalidates the attributes too.
         if self._started and not self._closed and not self.ends.is_deferred(nodeid):
             try:
                 self._channel.send(inval_inode(nodeid, data=False))
             except OSError as failure:  # if the mount is gone, the next read reports it
-                # The kernel may be about to create the inode from an earlier answer. `_drop` retries until it has.
+                # ENOENT may mean that the kernel is about to create the inode from an earlier answer. So queue a page drop,
+                # which `_drop` retries until the inode exists.
                 and_pages |= failure.errno == errno.ENOENT
-        # If the file may have shrunk, this invalidation may have overtaken a short READ. file_ends.py detects that only by a
-        # page drop that began afterwards and is blocked by the READ, so queue one.
+        # If the file may have shrunk, this invalidation makes the kernel ignore the end of file in any short READ in flight.
+        # file_ends.py recognizes such a READ only by the page drop that the READ blocks, so queue a drop.
         if and_pages or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
@@ -247,7 +254,8 @@ class KernelNotifier:
             # The kernel may have this inode from an earlier worker. Probe for it with a notification that has no effect.
             try:
                 self._channel.send(store_nothing(ino))
-            except OSError as failure:  # newer kernels answer EINVAL for a directory that they have
+            # Only ENOENT means "not cached"; newer kernels answer EINVAL for a cached directory.
+            except OSError as failure:
                 if failure.errno == errno.ENOENT:
                     return False
             self.old_acls.add(ino)
@@ -313,12 +321,13 @@ class KernelNotifier:
         Before Linux 6.5, which cannot expire a name, it is dropped regardless.
         """
         nodeid = self._nodes.nodeid(parent)
-        # Each message waits for the directory's lock, whose holder may be renaming another directory to this name. A drop would
-        # then detach that directory's mounts. So send the harmless expiry first, and consult the table after it.
+        # Each message waits for the directory's lock. The thread that holds the lock may be renaming another directory to this
+        # name, and a drop would then detach that directory's mounts. So send the harmless expiry first, and only then check
+        # `dentries` to decide on the drop.
         if self._flags:
             yield inval_entry(nodeid, name, self._flags)
-        # The order matters. A later rename adds its name to the table, and then reads `names_being_dropped`. This thread adds
-        # to that list, and then reads the table. So at least one of them sees the other.
+        # The order matters. A concurrent rename adds its name to `dentries`, and then reads `names_being_dropped`. This thread
+        # adds to `names_being_dropped`, and then reads `dentries`. So at least one side sees the other's entry.
         self.names_being_dropped.append((parent, name))
         if not self._flags or dentries.get(parent, name) is None:
             yield inval_entry(nodeid, name, 0)
@@ -343,8 +352,9 @@ class KernelNotifier:
             self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_directory(self, ino: int) -> None:
-        self.invalidated.mark_all()  # an answer under way may describe any of its entries
-        if self._dentries is not None:  # the client invalidates only the inodes that it has cached itself
+        self.invalidated.mark_all()  # a pending answer may describe any entry of the directory
+        # The client invalidates only the inodes in its own cache, so the kernel may keep stale ACLs of the other entries.
+        if self._dentries is not None:
             self.old_acls.update(filter(self._nodes.__contains__, self._dentries.inodes_in(ino)))
         if self._note_directory_change(ino):
             self._expire_names(ino)
@@ -369,8 +379,9 @@ class KernelNotifier:
         if ino not in self._nodes:
             return False
         if self._needs_invalidation(ino, data=True):
-            # Invalidate the attributes now, and not only with the queued drop. If the directory's gate closes, its own
-            # invalidation will be omitted as redundant, and the gate would have no effect on cached attributes.
+            # Invalidate the attributes now, and not only with the queued drop. If the directory's gate closes later, the
+            # invalidation that the gate sends is omitted as redundant. With the attributes still cached, the kernel would send
+            # no GETATTR for the gate to hold.
             self._invalidate_attributes(self._nodes.nodeid(ino), and_pages=True)
         return True
 
@@ -384,7 +395,7 @@ class KernelNotifier:
             self._leave_to_expire()
 
     def _leave_to_expire(self) -> None:
-        """Make `cleared` wait until the names that the kernel has now have expired by themselves."""
+        """Make `cleared` wait until all names that are now in the kernel's cache have timed out."""
         self._expired_s = time.monotonic() + CACHED_S
 
     def allow_caching(self, allowed: bool) -> None:
@@ -395,9 +406,10 @@ class KernelNotifier:
         return self.pages.has(self._nodes.nodeid(ino))
 
     def void_if_dropping(self, ino: int) -> None:
-        """Make the kernel ignore the inode's attributes in the next answer if it still has old pages. Call this before sending.
+        """If the kernel still has old pages of the inode, make it ignore the inode's attributes in the next answer.
 
-        This sends an invalidation, because the kernel ignores the answers to requests that began before one.
+        Call this before sending the answer. It sends an invalidation, because the kernel ignores the attributes from any
+        request that began before an invalidation.
         """
         if self.is_dropping(ino):
             self._invalidate_attributes(self._nodes.nodeid(ino))
@@ -452,7 +464,8 @@ class KernelNotifier:
         self._ranges.put(key, inval_range(*key))
         dropped = self._ranges.dropped(key)
         if nodeid in self.ends.old_sizes:
-            # Dropping a range overtakes short READs too. file_ends.py detects that only by a full drop that begins later.
+            # A range drop also makes the kernel ignore the end of file in short READs in flight. file_ends.py recognizes such a
+            # READ only by a later full drop that the READ blocks, so queue a full drop.
             self._ranges.wait_until_begun(key, even_if_queued=True)
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
         return dropped
@@ -479,8 +492,9 @@ class KernelNotifier:
     def _drop(self, message: bytes) -> bool:
         """Write the invalidation of an inode, and retry for up to CACHED_S while the kernel does not find the inode.
 
-        If the kernel lacks an inode that it was sent, either its FORGET is on the way, or it has not processed that answer yet.
-        In the second case, giving up would let it cache the outdated attributes in the answer.
+        The kernel can lack an inode that the driver has sent for two reasons. Either it has evicted the inode and the FORGET is
+        on the way, or it has not yet processed the answer that contains the inode. In the second case, giving up would let the
+        kernel cache the outdated attributes in that answer.
         """
         nodeid = p.NOTIFY_INVAL_INODE_OUT.unpack_from(message, p.OUT_HEADER_BYTES)[0]
         until_s = time.monotonic() + CACHED_S

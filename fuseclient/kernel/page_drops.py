@@ -86,8 +86,9 @@ class PageDrops:
     def wait_until_begun(self, key: Hashable, *, even_if_queued: bool = False) -> None:
         """Block until the running drop has finished, or is waiting in the kernel for a locked page.
 
-        By then, the kernel has invalidated the attributes and dropped the pages before that one. The wait is short, because the
-        thread only needs to be scheduled. With `even_if_queued`, also wait for a drop that has not started yet.
+        By then, the kernel has invalidated the attributes and dropped all pages before the locked page. The wait is short,
+        because the writing thread only needs to be scheduled. With `even_if_queued`, also wait for a drop that has not started
+        yet.
         """
         until_s = time.monotonic() + _BEGIN_MAX_S
         while time.monotonic() < until_s:

@@ -1,10 +1,12 @@
 """Closes a race in execve(2) of set-id programs: the file may be changed between its open and the change of credentials.
 
 execve(2) opens the program, reads its first bytes, and takes the new credentials from the cached mode. If the file is written
-to in between, it loses its set-id bits, and the cached mode is out of date. But after reading the mode the kernel checks again
-whether the caller may execute the file, and leaves the credentials alone if not (since Linux 6.11 and the stable kernels of
-that time). Attributes with set-id bits are never cached (replies.py), so this check sends a GETATTR: the thread's first one
-after the open that has no file handle. It fails when the bits are gone.
+to in between, it loses its set-id bits, and the cached mode is out of date.
+
+After reading the mode, the kernel checks again whether the caller may execute the file. If that check fails, the credentials
+stay unchanged (since Linux 6.11 and the stable kernels of that time). Attributes with set-id bits are never cached
+(replies.py), so the check sends a GETATTR. It is the first GETATTR without a file handle that the thread sends after the open.
+The driver fails this request if the set-id bits are gone.
 """
 
 from __future__ import annotations

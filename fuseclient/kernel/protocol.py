@@ -127,7 +127,8 @@ FOPEN_NOFLUSH: Final = 1 << 5
 FOPEN_PARALLEL_DIRECT_WRITES: Final = 1 << 6
 FOPEN_PASSTHROUGH: Final = 1 << 7
 
-FMODE_EXEC: Final = 1 << 5  # in the flags of an open: to execute a program. Not in fuse.h: it is the kernel's __FMODE_EXEC
+# Set in the flags of an open by execve(2). This is the kernel's __FMODE_EXEC, which is not in fuse.h.
+FMODE_EXEC: Final = 1 << 5
 GETATTR_FH: Final = 1 << 0
 OPEN_KILL_SUIDGID: Final = 1 << 0
 READ_LOCKOWNER: Final = 1 << 1

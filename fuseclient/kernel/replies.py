@@ -34,7 +34,7 @@ _CREATE_BYTES: Final = _ENTRY_BYTES + p.OPEN_OUT.size
 _OPEN_BYTES: Final = p.OUT_HEADER_BYTES + p.OPEN_OUT.size
 _STATX_MASK: Final = p.STATX_BASIC_STATS | p.STATX_BTIME
 _STATX_FLAGS: Final = IMMUTABLE_FL | APPEND_FL | NODUMP_FL  # STATX_ATTR_* have the same values
-_ERRNO_MAX: Final = 511  # the kernel ignores replies with larger ones, and the request hangs
+_ERRNO_MAX: Final = 511  # the kernel ignores a reply with a larger errno, and the request hangs
 
 
 class ReaddirPlusReply(NamedTuple):
@@ -115,7 +115,10 @@ def statfs(unique: int, usage: StatFs) -> bytes:
 
 
 def directory(items: Sequence[DirItem], size_max: int, ino_mask: int = -1) -> bytes:
-    """The body of a READDIR reply, with as many entries as fit. `ino_mask`: the bits of inode numbers that programs see."""
+    """Encode the body of a READDIR reply, with as many entries as fit.
+
+    `ino_mask` selects the bits of inode numbers that programs see.
+    """
     pieces: list[bytes] = []
     free_bytes = size_max
     for name, ino, kind, cookie, _ in items:
@@ -140,8 +143,8 @@ def _open_flags(file: Opened) -> int:
     return flags
 
 
-#: Offsets in encoded attributes (protos/attr_layout.py): of the byte with the type and the set-id bits, and of data_version,
-#: which serves as a directory's generation.
+#: Offsets in encoded attributes (protos/attr_layout.py). _TYPE_AT is the byte with the file type and the set-id bits.
+#: _GENERATION is the field data_version, which serves as a directory's generation.
 _TYPE_AT = 61
 _DIRECTORY = 0x40
 _GENERATION = slice(112, 120)
@@ -178,7 +181,10 @@ def same_entry(unique: int, nodeid: int, identity: int) -> bytes:
 
 
 def _with_live_number(raw: bytes) -> bytes:
-    """The kernel's part of the attributes, without the snapshot's slot in the inode number."""
+    """Return the struct fuse_attr of a file in a snapshot, with the inode number that the file has in the live tree.
+
+    This clears the high bits of the number, which identify the snapshot.
+    """
     return raw[: INO_BITS // 8].ljust(8, b"\0") + raw[8:88]
 
 
@@ -202,7 +208,8 @@ class Replies:
             split_seconds, (entry_ttl_s, attr_ttl_s, negative_ttl_s)
         )
         # After the node id come the generation and the lifetimes. Inode numbers are never reused, so the generation is 0 except
-        # for directories: a removed one may be restored from the trash, and the kernel would still treat it as removed.
+        # for directories. A removed directory may be restored from the trash, and without a new generation the kernel would
+        # still treat it as removed.
         self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[16:]
         self._junction_lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[16:]
         self._entry_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[8:]

@@ -1,9 +1,10 @@
 """The table of routes: how each opcode is translated into a call of Operations, and its result into a reply.
 
 A route has three functions: `decode` (codec.py), `call`, which makes one call of Operations, and `encode`, which packs the
-result. `undo` releases what the reply would have given to the kernel, if it could not be delivered. `on_signal` says when a
-caller that is being killed gets EINTR: at once for reads and for writing data. A change of the tree gets a grace
-period, because on EINTR the kernel releases the directory's lock although the change is still in progress.
+result. If the reply cannot be delivered, `undo` releases the handles and inode references in it.
+
+`on_signal` says when a caller that is being killed gets EINTR. Reads and data writes get it at once. A change of the tree first
+gets some time to complete, because on EINTR the kernel releases the directory's lock although the change is still in progress.
 
 Node ids are translated to inode numbers only here: the kernel's root is node 1, and every other node id is the inode number.
 """
@@ -80,7 +81,8 @@ class RouteContext:
         self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        #: By process ID: a moved directory and its former name, which that process's last lookup could not drop.
+        #: By process ID: a moved directory and its former name, if the process's last lookup could not wait until that name was
+        #: dropped.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
         self.truncations = Truncations()
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
@@ -91,7 +93,10 @@ class RouteContext:
         self._usual = self._replies(operations.entry_ttl_s, operations.attr_ttl_s)
 
     def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> Replies:
-        """The replies with these lifetimes. Missing names are cached only in a tree that never changes (dentries.py)."""
+        """Return an encoder for replies with these cache lifetimes.
+
+        The absence of a name is cached only in a tree that never changes (dentries.py).
+        """
         negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
         # A mount of a single snapshot shows the inode numbers of the live tree. Other mounts must not: two versions of a file
         # would have the same device and inode number, and diff and cp would treat them as one file.
@@ -111,7 +116,7 @@ class RouteContext:
             self.truncations.write_failed(ino, request.fh)
 
     def limit_name_lifetime(self, circumstance: str) -> None:
-        """Let names expire within CACHED_S, because the driver cannot always expire them itself."""
+        """Limit the cache lifetime of names to CACHED_S, for a mount that cannot always expire them by notification."""
         if self.caches_names and self._usual.entry_ttl_s > CACHED_S:
             warn_of_limited_lifetime(circumstance)
             self._usual = self._replies(CACHED_S, self.operations.attr_ttl_s)
@@ -119,7 +124,8 @@ class RouteContext:
     @property
     def replies(self) -> Replies:
         """The encoder to use now. Its replies are cacheable only if that is safe."""
-        # While a gate is closed, cached attributes would let path walks skip the GETATTR that the gate holds (gates.py).
+        # A closed gate holds up path walks at a directory's GETATTR until its outdated names are dropped (gates.py). Cached
+        # attributes would let the walks skip that GETATTR, so nothing is cacheable while a gate is closed.
         return self._usual if self.notifier.may_cache and not (self.is_uncacheable or self.gated) else self._uncached
 
     @property
@@ -130,8 +136,8 @@ class RouteContext:
     def replies_in(self, directory: int) -> Replies:
         """Return the encoder for replies with names in this directory.
 
-        Names in a contended directory are not cacheable. They are likely to change again, and each invalidation would have to
-        wait for the directory's lock (dentries.py).
+        Names are not cacheable in a contended directory, which is one that another mount has recently changed. They are likely
+        to change again, and each invalidation would have to wait for the directory's lock (dentries.py).
         """
         usual = self.replies
         return self._contended if usual is self._usual and self.dentries.is_contended(directory) else usual
@@ -168,7 +174,8 @@ class OnSignal(enum.Enum):
 
     LEAVES = enum.auto()  # a killed caller gets EINTR at once
     LINGERS = enum.auto()  # a killed caller gets EINTR after a grace period
-    CANCELS = enum.auto()  # any signal cancels the operation, whose outcome is sent; otherwise like LINGERS
+    # Any signal cancels the operation, and the caller gets EINTR or the result. In other respects like LINGERS.
+    CANCELS = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,8 +194,8 @@ class Route:
 def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
-    # This caller's last lookup could not drop the former name of a moved directory, so this may be the kernel's only retry. It
-    # must wait for the drop, or the program could get ESTALE (dentries.py).
+    # This caller's last lookup could not drop the former name of a moved directory. The kernel then retries once, and this
+    # lookup may be that retry. It must wait for the drop, or the program could get ESTALE (dentries.py).
     if ctx.moved and caller.pid in ctx.moved:
         return _lookup_after_drop(ctx, ino, r, caller)
     answer = ctx.operations.names.lookup(ino, r.name, caller)
@@ -205,17 +212,20 @@ async def _lookup_after_drop(ctx: RouteContext, ino: int, r: codec.Named, caller
 async def _await_lookup(
     ctx: RouteContext, ino: int, r: codec.Named, caller: Caller, answer: Attr | Awaitable[Attr | None] | None
 ) -> Attr | None:
-    """Finish a lookup. If it finds a directory that the kernel has in another parent, drop that name first (dentries.py)."""
+    """Await the result of a lookup.
+
+    If the result is a directory that the kernel has cached under another parent, drop that former name first (dentries.py).
+    """
     dentry = ctx.dentries.get(ino, r.name)
-    # Remember the inode that the kernel has under this name. If it moves while the lookup waits, its new place is more recent
-    # than the answer, and must not be dropped.
+    # Remember the inode that the kernel has under this name. If that inode is moved while the lookup waits, its new name is
+    # more recent than the answer, and must not be dropped.
     expected_ino = dentry[0] if dentry is not None and ctx.dentries.place_elsewhere(dentry[0], ino) is None else None
     attr = await result_of(answer)
     while attr is not None and attr.ino != expected_ino and r.name not in _PSEUDO_NAMES:
         if (former := ctx.dentries.place_elsewhere(attr.ino, ino)) is None:
             break
         expected_ino = attr.ino
-        # Record the new place first. A name that the table still lists as the directory's place is not dropped.
+        # Record the new name first. `drop_former_name` skips a name that is still recorded as the directory's current one.
         ctx.dentries.moved(expected_ino, (ino, r.name))
         if not await ctx.notifier.drop_former_name(attr.ino, former, locked=ino):
             # The kernel may now fail with ESTALE and retry once. That lookup must wait for the drop, or it would fail too.
@@ -269,8 +279,8 @@ def _rmdir(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
 def _rename(ctx: RouteContext, ino: int, r: codec.Rename, caller: Caller) -> Any:
     target = ctx.nodes.ino(r.newdir)
     places = (ino, r.name), (target, r.newname)
-    # Enter the names in the table before reading `names_being_dropped`. The notifier's thread uses the opposite order, so
-    # either it skips its drop, or this rename sees the drop (`KernelNotifier._drop_name`).
+    # Add the names to `ctx.dentries` before reading `names_being_dropped`. The notifier's thread uses the opposite order, so
+    # either that thread skips its drop, or this rename sees the drop (`KernelNotifier._drop_name`).
     ctx.dentries.before_rename(*places)
     new_names = places if r.flags & RENAME_EXCHANGE else places[1:]
     if any(name in ctx.notifier.names_being_dropped for name in new_names) and ctx.dentries.has_directory(places):
@@ -440,7 +450,8 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
         return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv)
 
 
-#: Writes that clear set-id bits and capabilities. Pages of a mapping are among them, because their writer is unknown.
+#: The flags of WRITEs that clear set-id bits and capabilities. Write-back from a memory mapping (WRITE_CACHE) always clears
+#: them, because the writer is unknown.
 _KILL_PRIV_FLAGS: Final = p.WRITE_KILL_SUIDGID | p.WRITE_CACHE
 
 
@@ -539,7 +550,8 @@ def _done(ctx: RouteContext, unique: int, ino: int, r: Any, value: None) -> Repl
 
 def _register_entry(ctx: RouteContext, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the encoder for the reply."""
-    # Check the ACLs before adding the node. An inode from an earlier worker is detected only while the table lacks it.
+    # Check the ACLs before adding the node. `has_old_acls` detects an inode from an earlier worker only while `ctx.nodes` lacks
+    # it.
     has_old_acls = ctx.may_have_old_acls and ctx.notifier.has_old_acls(attr.ino)
     encoder = (ctx.uncacheable() if has_old_acls else ctx).replies_in(parent)
     # The notifier skips inodes and names that are missing from these tables, so their changes would never reach the kernel.
@@ -554,7 +566,7 @@ _PSEUDO_NAMES: Final = (b".", b"..", b"/")
 
 
 def _entry(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
-    # A page drop may still be pending, because answers wait for one only once and for a limited time. The kernel must not
+    # A page drop may still be pending, because an answer waits for at most one drop, and with a timeout. The kernel must not
     # combine the new size with the old pages (notify.py).
     if ctx.pages.busy:
         ctx.notifier.void_if_dropping(attr.ino)
@@ -579,8 +591,8 @@ def reply_keeping_name(ctx: RouteContext, unique: int, ino: int, r: codec.Named,
     dentry = ctx.dentries.get(ino, r.name) if ctx.caches_names else None
     if dentry is None or dentry[0] not in ctx.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
         return None
-    # During a round of file_ends.py no invalidation may be sent, so the kernel would accept the zeroed attributes. Send the one
-    # error after which it keeps the name.
+    # While file_ends.py defers the file's invalidations, the kernel cannot be made to ignore the reply's zeroed attributes. So
+    # fail the lookup, with the only errno after which the kernel keeps the name.
     if ctx.notifier.ends.is_deferred(dentry[0]):
         return replies.error(unique, KEEPS_NAME)
     ctx.notifier.void_answers(dentry[0])  # otherwise the kernel would accept the reply's zeroed attributes
@@ -595,7 +607,10 @@ def _created(ctx: RouteContext, unique: int, ino: int, r: codec.Create, value: t
 
 
 def _note_unlink(ctx: RouteContext, parent: int, name: bytes) -> None:
-    """Record that a file loses this name. The kernel treats that as a change that overtakes its READs (file_ends.py)."""
+    """Record the removal of this name as a local change of its file.
+
+    After an unlink, the kernel ignores the end of file in the READs that are in flight (file_ends.py).
+    """
     if ctx.notifier.ends.old_sizes and (dentry := ctx.dentries.get(parent, name)) is not None:
         ctx.notifier.note_local_change(dentry[0])
 
@@ -643,7 +658,10 @@ def _inode_flags(ctx: RouteContext, unique: int, ino: int, r: codec.Ioctl, flags
 
 
 def _xattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
-    """Encode an xattr's value or a list of names: only the length if the buffer size is 0, ERANGE if it is too small."""
+    """Encode the reply with an xattr's value or a list of xattr names.
+
+    If the caller's buffer size is 0, the reply has only the length. Raises ERANGE if the buffer is too small.
+    """
     if r.size == 0:
         return replies.length(unique, len(value))
     if len(value) > r.size:
@@ -799,9 +817,9 @@ def _file_of(ino: int, r: Any, attr: Attr | None) -> int:
 
 
 #: By opcode: a function that returns the file whose old pages must be dropped before the answer is sent (notify.py). Answers
-#: with a file's size wait. So does an open: the kernel asks for the size next, and ignores the answer if a drop overtakes it. A
-#: truncation must not wait: until it is answered, the kernel holds back dirty pages, which would block the drop. Listings need
-#: not wait, because they omit the attributes.
+#: that contain a file's size wait for the drop. Opens wait too: the kernel sends a GETATTR next, and would ignore its answer if
+#: the drop arrived meanwhile. A truncation must not wait: until it is answered, the kernel holds back dirty pages, which would
+#: block the drop. Listings need not wait, because they omit the attributes of such files.
 AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
     Opcode.OPEN: lambda ino, r, file: ino,
     Opcode.CREATE: lambda ino, r, created: created[0].ino,
@@ -823,8 +841,9 @@ INODES_IN_REPLY: Final[dict[Encode, Callable[[Any], Collection[int]]]] = {
     _listing_plus: lambda items: {item.ino for item in items if item.attr is not None},  # a set, for fast searches
 }
 
-#: Requests about an inode, without a name: ENOENT can only mean that the inode is gone. The kernel may have cached its name
-#: before another mount replaced the file. ESTALE makes the kernel look the name up again, so the program gets the new file.
+#: Requests that refer to an inode and not to a name, so that ENOENT can only mean that the inode is gone. The kernel may have
+#: cached the inode's name before another mount replaced the file. Sending ESTALE instead makes the kernel look the name up
+#: again, so the program gets the new file.
 STALE_IF_MISSING: Final = frozenset(
     {Opcode.OPEN, Opcode.OPENDIR, Opcode.GETATTR, Opcode.STATX, Opcode.SETATTR, Opcode.READLINK}
     | {Opcode.GETXATTR, Opcode.LISTXATTR, Opcode.SETXATTR, Opcode.REMOVEXATTR}

@@ -3,8 +3,9 @@
 When a direct write past the cached size fails, the kernel truncates the file to that size, which would cut off what other
 mounts have appended. The request is identical to that of ftruncate(2), so the driver checks which system call the caller is in.
 
-If that is unknown, the first truncation after a failed write is refused: the kernel ignores the error, and a program can try
-again. One mark per handle is enough, because the kernel keeps the inode locked from such a write until its truncation.
+The driver also marks each handle on which a write has failed. If the system call cannot be determined, it refuses the first
+truncation through a marked handle: the kernel ignores the error, and a program can try again. One mark per handle is enough,
+because the kernel keeps the inode locked from the failed write until the truncation.
 """
 
 from __future__ import annotations

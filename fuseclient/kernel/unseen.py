@@ -60,7 +60,7 @@ _INVALIDATE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
     Opcode.RENAME: _renamed,
     Opcode.RENAME2: _renamed,
     Opcode.LINK: _linked,
-    Opcode.OPEN: _changed,  # it may have truncated
+    Opcode.OPEN: _changed,  # the open may have truncated the file
     Opcode.WRITE: _changed,
     Opcode.SETATTR: _changed,
     Opcode.SETXATTR: _changed,
@@ -73,14 +73,17 @@ _INVALIDATE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
 
 
 def close_opened(ctx: RouteContext, opcode: int, ino: int, value: Any) -> None:
-    """Close what the operation opened: the kernel never got the handle."""
+    """Close the handle that the operation opened, if any. The kernel never got the handle, so it will not release it."""
     close = _CLOSE.get(opcode)
     if close is not None:
         close(ctx, ino, value)
 
 
 def invalidate_affected(ctx: RouteContext, opcode: int, ino: int, request: Any) -> None:
-    """Invalidate what the kernel has cached, also after a failure: the change may have been made all the same."""
+    """Invalidate the names and inodes that the operation may have changed.
+
+    Call this even if the operation failed, because the change may still have been applied.
+    """
     invalidate = _INVALIDATE.get(opcode)
     if invalidate is not None:
         invalidate(ctx, ino, request)

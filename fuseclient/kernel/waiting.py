@@ -1,13 +1,15 @@
-"""Tracks pending requests, and releases their callers when these are killed or have exited.
+"""Tracks pending requests, and answers them early if their callers are killed or have exited. This *releases* the caller.
 
-A caller that is killed while it waits gets EINTR, and the operation continues without it. A change has CHANGE_GRACE_S to
-complete first, since the kernel keeps the directory locked until it is answered. unseen.py cleans up when it completes later.
-Other signals do not end a wait (callers.py says why), except a lock wait, which is cancelled, and ends with EINTR or with the
-lock. Other operations are cancelled only when serving ends.
+A caller that is killed while it waits gets EINTR, and the operation keeps running. A change first gets CHANGE_GRACE_S to
+complete, because the kernel unlocks the directory as soon as the request is answered. If the change completes later, unseen.py
+cleans up.
 
-A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been offline for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
-INTERRUPT for direct I/O either, so the same timer also releases its killed callers.
+Other signals do not interrupt a request (callers.py says why). The exception is a wait for a lock, which is cancelled, and
+returns either EINTR or the lock. Other operations are cancelled only when the driver stops.
+
+A program that is exiting cannot be killed any more, but its last close may still wait for data to be stored. A timer releases
+the program when the metadata service has been offline for EXIT_GRACE_S, or within two seconds if the exit was caused by a
+signal. The same timer releases killed callers of direct I/O, for which the kernel sends no INTERRUPT either.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class Attempt(enum.Enum):
     """
 
     FIRST = enum.auto()
-    OUTDATED = enum.auto()  # a read whose pages a drop has skipped: it will be repeated
+    OUTDATED = enum.auto()  # a READ that must be repeated, because a page drop has skipped its pages
     REPEATED = enum.auto()
 
 
@@ -93,7 +95,7 @@ class CallerWatch:
         """Release a request's caller if it is being killed, and otherwise check again later.
 
         The kernel interrupts a request only once, perhaps for a harmless signal, so a later kill would go unnoticed without
-        polling. `grace_polls` is the number of further checks for which a dying caller still waits for a change to complete.
+        polling. If the request is a change, a dying caller is released only after `grace_polls` further checks.
         """
         pending = self._pending.get(unique)
         if pending is None:
@@ -112,7 +114,7 @@ class CallerWatch:
         waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in UNINTERRUPTED}
         seen_s = self._seen_s
         self._seen_s = {unique: seen_s.get(unique, now_s) for unique in waiting}
-        dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
+        dying = functools.cache(is_dying)  # cached, because one system call may consist of hundreds of requests
         for unique in waiting.keys() & seen_s.keys():  # skip requests that are new since the last check: most finish soon
             _, route, ino, request, caller, *_ = waiting[unique]
             pid = caller.pid

@@ -1,11 +1,13 @@
 """Aborts a mount's FUSE connection when its process is killed, so that the process can end.
 
-The kernel aborts a connection when its last descriptor is closed, and closes a process's descriptors when its last thread has
-ended. A thread that makes the kernel drop pages (notify.py) waits for those that a request holds, and no signal ends that wait.
-After SIGKILL the request is never answered, so the process and the caller would hang forever.
+The kernel aborts a connection when its last descriptor is closed, but closes a process's descriptors only when its last thread
+has exited. A thread that makes the kernel drop pages (notify.py) waits for any page that a pending request has locked, and no
+signal interrupts that wait. After SIGKILL the request is never answered, so the mount's process and the request's caller would
+hang forever.
 
-Only another process can help. A shell waits with the connection's `abort` file open, and the kernel signals it when the main
-thread has died. A mount with takeover has no watchdog: there the next worker answers the request.
+Only another process can break this deadlock. A shell waits with the connection's `abort` file open. When the mount's main
+thread dies, the kernel signals the shell, which writes to that file. A mount with takeover needs no watchdog, because the next
+worker answers the request.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ def _start(mountpoint: str) -> subprocess.Popen[bytes]:
             stdout=abort_fd,
             stderr=subprocess.DEVNULL,
             cwd="/",
-            start_new_session=True,  # it must outlive a signal to the process group
+            start_new_session=True,  # the shell must survive a signal to the mount's process group
             preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(OWN_SIGNAL)),  # safe after fork, because it takes no lock
         )
     finally:
@@ -66,7 +68,10 @@ def _start(mountpoint: str) -> subprocess.Popen[bytes]:
 
 
 def _open_control(name: str) -> int:
-    """Open a file of the FUSE control file system. Containers seldom have it mounted, but root can use it without that."""
+    """Open a file of the FUSE control file system (fusectl) for writing.
+
+    Containers seldom have fusectl mounted. In that case this creates a detached mount of it, which needs root.
+    """
     with contextlib.suppress(OSError):
         return os.open(f"{_CONNECTIONS}/{name}", os.O_WRONLY)
     with contextlib.ExitStack() as stack:

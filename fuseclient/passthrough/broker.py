@@ -1,7 +1,7 @@
-"""Lets an unprivileged mount use passthrough: the process that has mounted it registers its backing files.
+"""Lets an unprivileged mount use passthrough. A *broker* in the process that called mount(2) registers the backing files.
 
-A request is one connection to a socket in the state directory, and one number: 0 with a descriptor to register it, or the
-number of a backing file to unregister it. The answer is the number of the backing file, or a negative errno.
+Each request is a new connection to a socket in the state directory. To register a file, the mount sends 0 with the file's
+descriptor. To unregister a file, it sends the file's number. The answer is the number of the backing file, or a negative errno.
 
 The kernel opens a backing file with the broker's privileges, for reading and writing. So the broker does not trust the mount:
 it accepts only a new file that the mount's user owns and may write.
@@ -42,7 +42,7 @@ class BrokerClient:
         return self._request(0, fd)
 
     def unregister(self, number: int) -> None:
-        with contextlib.suppress(OSError):  # the kernel keeps the file until the mount ends
+        with contextlib.suppress(OSError):  # if the request fails, the kernel keeps the file until the mount ends
             self._request(number)
 
     def _request(self, number: int, *fds: int) -> int:
@@ -56,7 +56,10 @@ class BrokerClient:
 
 
 class Broker:
-    """Serves one mount, in a thread of its own: a hostile descriptor can block any call on it."""
+    """Registers the backing files of one mount.
+
+    It runs in its own thread, because a hostile mount could send a descriptor on which any system call blocks.
+    """
 
     def __init__(self, directory: Path, registrar: Registrar, user: int) -> None:
         """Start to listen. Only `user` and root may connect. Raises OSError."""
@@ -110,7 +113,10 @@ class Broker:
 
 
 def _is_own(fd: int, user: int) -> bool:
-    """Whether this is the user's own empty file, open to read and write. O_DIRECT rules out the kernel's control files."""
+    """Return whether `fd` is an empty regular file that the user owns, and may read and write.
+
+    The descriptor must also have O_DIRECT, which rules out the kernel's control files.
+    """
     file_stat = os.fstat(fd)
     is_new = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == user and not file_stat.st_size
     is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & FOR_KERNEL == FOR_KERNEL and not os.statvfs(fd).f_flag & os.ST_RDONLY

@@ -1,11 +1,13 @@
 """Wraps the file system's operations to add passthrough. Mounts without passthrough do not use the wrapper.
 
-- An open for reading gets the file's copy as its backing file, unless the inode is open without one (handles.py).
-- While the inode has a backing file, all other opens must name it, too. They use direct I/O, so their reads and writes still
-  come here. Only their mappings go to the copy.
+- An open for reading gets the file's local copy as its backing file, unless the inode is already open without a backing file
+  (handles.py).
+- While the inode has a backing file, the kernel requires the same one for all other opens. Opens that may not read the copy
+  directly get direct I/O, so their reads and writes still reach the mount. Only their memory mappings use the copy.
 - If a file's copy is in use, a change on this mount returns only after the copy is updated. A change by another mount is
   acknowledged after the update, or after ACKNOWLEDGE_S at the latest.
-- A program sees a new size, or gets a lock, only after the copy has the bytes. Otherwise a mapping would end too early.
+- A program sees a new size, or gets a lock, only after the copy is up to date. Otherwise a memory mapping could end before the
+  file does.
 """
 
 from __future__ import annotations
@@ -36,9 +38,11 @@ T = TypeVar("T")
 #: How long an acknowledgement waits for copies to be updated. If a mount takes longer than its lease, the leader closes its
 #: stream and completes the change anyway.
 ACKNOWLEDGE_S: Final = TRUSTED_S - 0.5
-_ATTRIBUTES_S: Final = 30.0  # as long as a read waits for its store
+# How long an answer with attributes waits for the copy to be updated. Reads wait equally long for the object store.
+_ATTRIBUTES_S: Final = 30.0
 _COUNTED_MAX: Final = 4096
-_NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # with O_DIRECT, the local disk's alignment rules would apply
+# An open with any of these flags does not read the copy directly. With O_DIRECT, the local disk's alignment rules would apply.
+_NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT
 
 
 class PassthroughCalls(OperationsWrapper):
@@ -214,10 +218,11 @@ class PassthroughCalls(OperationsWrapper):
         return (self._lock_copy if ino in self._in_use else self._inner.locks.setlk)(ino, fh, lock, wait=wait)
 
     async def _lock_copy(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> None:
-        with contextlib.suppress(FsError):  # the next fsync reports it
+        with contextlib.suppress(FsError):  # the next fsync reports the failure
             await self._write_back(ino)
         await result_of(self._inner.locks.setlk(ino, fh, lock, wait=wait))
-        with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
+        # The lock is already acquired, so a signal must not cause EINTR.
+        with contextlib.suppress(asyncio.CancelledError):
             await self._wait_for_copy(ino)
 
     # attributes

@@ -1,8 +1,8 @@
-"""The copies of one mount: which files get one, how much space they take, and when one is no longer in use.
+"""Manages a mount's local copies for passthrough: which files get a copy, how much space copies take, and their eviction.
 
 - A file gets a copy when it is warmed, or in the background after programs have read all of it.
 - A warmed file evicts the copies that were opened least recently. A file that was only read evicts only idle copies that were
-  not warmed. Otherwise a data set above the limit would be copied again in every epoch.
+  not warmed. Otherwise a data set that is larger than the size limit would be copied again in every training epoch.
 - A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. If there is no room, it stops
   growing.
 - Creating and removing copies, and measuring free space, run in threads. So a disk that hangs blocks only the files that have a
@@ -93,7 +93,8 @@ class Copies:
     async def start(self, *, has_lost_session: bool) -> None:
         """Take over the copies of earlier workers, and start the background work.
 
-        If their session was lost because the cluster's state was rolled back, the exposed copies are fenced.
+        If the session of those workers was lost in a rollback of the cluster's state, copies that may be mapped for writing are
+        *fenced*: changes made through their mappings are discarded (copy.py).
         """
         for ino, record in self._parts.records.copies().items():
             try:
@@ -132,21 +133,22 @@ class Copies:
 
     @property
     def has_lost(self) -> bool:
-        """Whether changes of a mapping were discarded."""
+        """Whether data that was written through a memory mapping has been discarded."""
         return self._parts.records.has_lost
 
     async def write_back(self) -> int:
-        """Write the changes of all mappings to their files. Returns the number of files for which that failed."""
+        """Write back the data that was written through memory mappings. Returns the number of files for which that failed."""
         exposed = [] if self._is_closing else [copy for copy in self.in_use.values() if copy.local.is_exposed]
         successes = await asyncio.gather(*[copy.write_back(partial(self._is_unmapped, copy)) for copy in exposed])
         return successes.count(False)
 
     async def close(self) -> bool:
-        """Write back and remove all copies at the mount's end. Returns whether all changes of mappings could be stored."""
+        """Write back and remove all copies at unmount. Returns whether all data written through mappings was stored."""
         self._is_closing = True
         stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
         await self._parts.tasks.close()
-        await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
+        # The threads must finish before their descriptors are closed.
+        await asyncio.to_thread(self._parts.threads.shutdown)
         for copy in self.table.values():
             copy.end_use()
             copy.local.close()
@@ -237,7 +239,8 @@ class Copies:
     def _register(self, local: CopyFile) -> int:
         with local.for_kernel() as fd:
             number = self._registrar.register(fd)
-        # A new file has no users, so this means that file leases do not work here. The copy would seem to be in use forever.
+        # A new file has no users. If `has_users` finds one, the file leases (F_SETLEASE) on which it relies do not work on this
+        # disk, and the copy would seem to be in use forever.
         if local.has_users():
             self._registrar.unregister(number)
             raise OSError(errno.EINVAL, "a file lease was refused")
@@ -292,7 +295,7 @@ class Copies:
             await asyncio.wait(self._removals)
 
     def _measure(self) -> asyncio.Future[None]:
-        """Update `_free_bytes` in a thread. Concurrent calls share it, so a disk that hangs blocks only one thread."""
+        """Update `_free_bytes` in a thread. Concurrent calls share one measurement, so a hung disk blocks only one thread."""
 
         def measure() -> None:
             try:
@@ -322,7 +325,7 @@ class Copies:
         self.in_use[copy.ino] = copy
 
     def maintain(self, copy: LocalCopy, *, writes_back: bool = False) -> None:
-        """Start any update or write-back that a copy in use needs, or take it out of use if it has no users left."""
+        """Start an update or a write-back of a copy in use, if one is needed. If the copy has no users left, end its use."""
         ino, local = copy.ino, copy.local
         if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
             if copy.record.digest == CHANGING or self._parts.cache.files[ino].unlinked:
@@ -357,7 +360,7 @@ class Copies:
                 self._parts.in_thread(self._maintain_directory)
             await asyncio.sleep(_TICK_S)
             ticks += 1
-            if self.table:  # a copy may have to grow
+            if self.table:  # keep the free space up to date, because a copy may have to grow
                 self._measure()
             for copy in list(self.in_use.values()):
                 self.maintain(copy, writes_back=not ticks % _WRITE_BACK_TICKS)

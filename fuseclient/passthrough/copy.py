@@ -1,8 +1,9 @@
 """One local copy, and how it is kept up to date with its file.
 
 The kernel cannot take a backing file away from a descriptor or a mapping. So a copy that is *in use* is updated in place, in
-*rounds*. A round compares the file's layout with the one that the copy has, and copies the differences and the ranges that were
-written on this mount. It reads through the data path, so it gets verified bytes, and those that are not stored yet.
+*rounds*. A round compares the file's current extents, its *layout*, with the layout that was last copied. It copies the ranges
+that differ, and the ranges that were written on this mount. It reads through the data path, so the bytes are verified and
+include dirty data.
 
 A round on a copy that is not in use fills it or verifies it. It fails if the file has changed.
 
@@ -17,8 +18,9 @@ Rounds and all other work on the local file are serialized. Each runs in a task 
     fenced    is_fenced              a rollback happens while exposed     as for exposed; changes of mappings are undone
     closed    _is_closed             Copies drops it                      no backing file
 
-Copies drops a filling or resting copy whose file has changed, and a resting one for its space. A copy that is behind gets a
-round every second, and is dropped after its last user. An exposure ends when no writer is left, and all changes are stored.
+`Copies` drops a filling or resting copy if its file has changed, and may also drop a resting copy to free space. A copy that is
+behind gets a round every second, and is dropped when its last user is gone. A copy is exposed while a program could write to it
+through a memory mapping. The exposure ends when no writer is left, and all changes are stored.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class Parts:
 
     @property
     def cluster(self) -> int:
-        """A checksum of the id of the cluster that has the session. A restore, a recovery and a promotion change it."""
+        """A checksum of the ID of the session's cluster. It changes after a restore, a recovery or a promotion."""
         return zlib.crc32(self.meta.attachment.session_cluster.encode())
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -115,7 +117,7 @@ class LocalCopy:
         self._layout = None if is_inherited else FileLayout()
         self._version: int | None = None  # the data_version of `_layout`; None if it must be read again
         self._missing: list[tuple[int, int, bool]] = []  # ranges to copy, and whether they were written on this mount
-        self._unstored: list[Range] = []  # copied from dirty data, which may still be lost
+        self._unstored: list[Range] = []  # ranges that were copied from dirty data, which may still be lost
         self._lock = asyncio.Lock()
         self._next_round: asyncio.Task[bool] | None = None
         self._is_behind = True  # a round is running, or the last one failed
@@ -140,7 +142,10 @@ class LocalCopy:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether mappings may rely on data that was lost in a rollback of the state. This lasts until the exposure ends."""
+        """Whether writes through mappings must be discarded, because they may be based on data that a rollback has lost.
+
+        This lasts until the exposure ends.
+        """
         was_rolled_back = self.is_in_use and self._parts.cache.handles.files[self._fh].has_gone_back
         return self.local.is_exposed and (self.record.is_fenced or was_rolled_back)
 
@@ -181,7 +186,8 @@ class LocalCopy:
     def _update_fence(self) -> None:
         """Record for the next worker whether the copy is fenced.
 
-        If the copy is not exposed, a fence affects no mapping, so a fenced handle is replaced with a new one.
+        A fence matters only for mappings. So if the copy is not exposed and its internal file handle is fenced, replace that
+        handle with a new one.
         """
         self.update_record(is_fenced=self.is_fenced, cluster=self._parts.cluster)
         if self._has_fenced_handle and not self.local.is_exposed:
@@ -276,7 +282,8 @@ class LocalCopy:
     def _adopt_layout(self, layout: FileLayout) -> None:
         """Switch to a new layout, and mark the ranges in which it differs from the old one as missing."""
         old, file = self._layout, self._file
-        if old is None:  # the ranges that an earlier worker had yet to copy are not known
+        # The copy is from an earlier worker, so its missing ranges are unknown. If it is outdated, copy the whole file.
+        if old is None:
             if layout.digest() != self.record.digest or file.dirty:
                 self._mark_missing([(0, file.data.size)])
                 self._unstored = [(0, file.data.size)] if file.dirty else []
@@ -317,7 +324,8 @@ class LocalCopy:
                 start, end, is_own = remaining[-1]
                 stop = min(end, start - start % _STEP_BYTES + _STEP_BYTES)
                 data = await self._read(start, stop)
-                if not self._is_layout_current(layout):  # these bytes may belong to another layout than the one compared
+                # The file changed during the read, so the bytes may not match `layout`.
+                if not self._is_layout_current(layout):
                     return False
                 if is_own:
                     self._unstored = merged([*self._unstored, (start, stop)])
@@ -339,7 +347,10 @@ class LocalCopy:
         return list(await result_of(self._file.data.read(start, end - start)))
 
     def _is_layout_current(self, layout: FileLayout) -> bool:
-        """Whether the data path still reads this layout. A truncation on this mount changes the size before the version."""
+        """Return whether the data path still reads this layout.
+
+        The size is checked too, because a truncation on this mount changes the size before the version.
+        """
         self._require_open()
         data = self._file.data
         return data.version == self._version and data.size >= layout.size
@@ -354,7 +365,10 @@ class LocalCopy:
         await asyncio.shield(self._parts.start(self._expose()))
 
     async def _round_ignoring_no_space(self) -> None:
-        """Run a round, and accept that the copy has no room to grow. No mapping can write beyond its end."""
+        """Run a round, and ignore the error if the copy has no room to grow.
+
+        That is safe, because no mapping can write beyond the end of the copy.
+        """
         with contextlib.suppress(_NoSpace):
             await self._round()
 
@@ -364,7 +378,9 @@ class LocalCopy:
                 if self._is_damaged:
                     await self._round_ignoring_no_space()
                 self._update_fence()
-                if self.is_fenced:  # new mappings could not be distinguished from the old ones
+                # Refuse new writers, because their changes could not be told apart from those of the old mappings, which are
+                # discarded.
+                if self.is_fenced:
                     raise FsError(errno.EIO, FENCED)
                 if not self.local.is_exposed:
                     await self._parts.in_thread(self.local.expose)
@@ -391,7 +407,8 @@ class LocalCopy:
             is_final = is_last()
             self._update_fence()
             try:
-                if is_final or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
+                # `is_touched` can miss a write, so the final write-back always checks for changes.
+                if is_final or self.local.is_touched:
                     await self._round_ignoring_no_space()
                     await self._write_changed()
                 if is_final:
@@ -416,7 +433,8 @@ class LocalCopy:
                     self._log_once("discarding data that was written through a mapping", FENCED)
                     self._parts.records.note_loss()
                     self._mark_missing([(base, base + len(data))])
-                    self.local.accept(base, segment)  # so that the next round overwrites it
+                    # Mark the segment as unchanged, so that the next round overwrites it.
+                    self.local.accept(base, segment)
                     continue
                 self._unstored = merged([*self._unstored, (base, base + len(data))])
                 self.update_record(digest=CHANGING)

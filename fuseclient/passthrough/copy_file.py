@@ -1,6 +1,9 @@
-"""The local file that holds a copy. Methods raise OSError. Those that move data block, and only one of them may run at a time.
+"""The local file that holds a passthrough copy.
 
-The file's modification time is 0 after each write of the mount. Any other time shows that another program has written to it.
+Methods raise OSError. Methods that read or write data are blocking, and only one of them may run at a time.
+
+After each of its own writes, the mount resets the file's modification time to 0. Any other time shows that another program has
+written to the file.
 
 A copy is *exposed* while a program could map it for writing. The kernel does not report such writes. So a second file then
 holds a digest of each segment as the mount wrote it, and a segment with another digest has been changed through a mapping.
@@ -23,9 +26,11 @@ from keelfs.base.local_files import open_fd
 
 SEGMENT_BYTES: Final = 64 << 10
 _DIGEST_BYTES: Final = 16
-_ZEROS_DIGEST: Final = bytes(_DIGEST_BYTES)  # so holes in the copy are holes in the file of digests
+# The digest of an all-zero segment. It is all zeros too, so that holes in the copy can be holes in the file of digests.
+_ZEROS_DIGEST: Final = bytes(_DIGEST_BYTES)
 _INVALID_DIGEST: Final = b"\xff" * _DIGEST_BYTES  # matches no data, so the segment keeps counting as changed
-#: Flags of open(2). The access mode 3 needs permission to read and write, and allows neither.
+#: The open(2) flags of a descriptor that is registered as a backing file. On Linux, access mode 3 (O_ACCMODE) checks for read
+#: and write permission, but gives a descriptor that can neither read nor write.
 FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
 
 
@@ -52,7 +57,7 @@ class CopyFile:
         self._digests = os.open(self._digests_path, os.O_RDWR) if is_exposed else None
         self._was_touched = is_exposed
         if is_new:
-            self.unlink()  # a worker may have died before it recorded its file
+            self.unlink()  # an earlier worker may have created the file, and died before recording it
         self._fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | (os.O_CREAT | os.O_EXCL if is_new else 0), 0o600)
         if is_new:
             self.mark_untouched()
@@ -84,11 +89,13 @@ class CopyFile:
     def has_users(self, *, writers: bool = False) -> bool:
         """Return whether a program has the file open or mapped. With `writers`, only write access counts.
 
-        A mapping outlasts its FUSE handle, so this asks the kernel for a file lease, which it refuses for a file in use. Do not
-        call this while the kernel may be opening the file: the lease would make an open with O_NONBLOCK fail.
+        A mapping outlasts its FUSE handle, so counting handles is not enough. Instead this tries to take a file lease
+        (F_SETLEASE), which the kernel refuses for a file in use. Do not call this while the kernel may be opening the file: the
+        lease would make an open with O_NONBLOCK fail.
         """
         try:
-            fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGURG)  # an open breaks the lease, and SIGIO would end the process
+            # A concurrent open would break the lease, and the default signal for that, SIGIO, would kill this process.
+            fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_RDLCK if writers else fcntl.F_WRLCK)
         except OSError:
             return True
@@ -102,7 +109,7 @@ class CopyFile:
         return os.pread(self._fd, size, offset)
 
     def write(self, offset: int, data: bytes, *, overrides: bool) -> None:
-        """Write to the copy. A segment that was changed through a mapping stays as it is, unless the data `overrides` it."""
+        """Write to the copy. Segments that were changed through a mapping are skipped, unless `overrides` is set."""
         with self._writing() as fd:
             if self._digests is None:
                 _write_all(fd, data, offset)
@@ -191,7 +198,7 @@ class CopyFile:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[int]:
-        """Open the file for one write. The descriptor is temporary, or `has_users` would find it."""
+        """Open the file for one write. If the descriptor stayed open, `has_users` would count it as a user."""
         with self._opened(os.O_WRONLY) as fd:
             self._was_touched = self.is_touched
             try:

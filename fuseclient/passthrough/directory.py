@@ -1,7 +1,8 @@
 """The directory with the copies of one mount: CACHE_DIR/copies/NAME. No other mount reads it.
 
-The mount locks it, and removes it at the end. Mounts also remove the directories of dead mounts: those that have neither a lock
-nor a recent modification time. The time protects a mount during a takeover, when no worker holds the lock.
+The mount locks its directory, and removes it at unmount. Mounts also remove the directories of dead mounts. A directory counts
+as dead if it is neither locked nor recently modified. The modification time protects the directory during a takeover, when no
+worker holds the lock.
 """
 
 from __future__ import annotations
@@ -43,14 +44,15 @@ class CopyDirectory:
             fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def available_bytes(self, free_share: float) -> int:
-        """How much may be written, if this share of the disk is to stay free. Raises OSError."""
+        """Return how many bytes may be written while the fraction `free_share` of the disk stays free. Raises OSError."""
         if not self.path.exists():  # the cache directory was emptied
             self.renew()
         return -shortage(self.path, free_share).size
 
     def sweep(self, now_s: float) -> None:
         """Remove the directories of dead mounts. Blocks. `now_s` is the Unix time."""
-        for other in self.path.parent.glob("[0-9a-f]" * 2 * _NAME_BYTES):  # "copies" may also be a directory of the user
+        # Match only generated names, because "copies" may be an existing directory with the user's own files.
+        for other in self.path.parent.glob("[0-9a-f]" * 2 * _NAME_BYTES):
             with contextlib.suppress(OSError), open_fd(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as fd:
                 if os.fstat(fd).st_mtime < now_s - ABANDONED_S:
                     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,8 @@
 """The kernel's file handles, and which of them have a backing file.
 
-The kernel keeps an inode in one mode while it is open: all its handles use the same backing file, or none has one. An open that
-breaks this rule fails with EIO. A handle counts here from before the reply until its RELEASE, so for longer than in the kernel.
+The kernel requires that all open handles of an inode use the same backing file, or that none has one. An open that breaks this
+rule fails with EIO. This table lists a handle from before the reply to its open until its RELEASE, which covers the handle's
+whole lifetime in the kernel.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Where the committed bytes of a file are stored. Slices are immutable, so two layouts show which ranges may have changed."""
+"""The layout of a file: the slices that hold its committed bytes.
+
+Slices are immutable, so comparing two layouts shows which ranges may have changed.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +43,13 @@ class FileLayout(NamedTuple):
         return hashlib.sha256(b"".join(packed)).digest()
 
     def source(self, offset: int) -> tuple[int, int] | None:
-        """The slice and the shift of a byte; None in a gap."""
+        """Return the (slice, shift) of the extent that contains this offset, or None in a gap."""
         index = bisect_right(self.pieces, offset, key=lambda piece: piece.start) - 1
         return self.pieces[index][2:] if index >= 0 and offset < self.pieces[index].end else None
 
 
 def differences(old: FileLayout, new: FileLayout) -> list[Range]:
-    """The ranges whose bytes may differ, if both files are padded with zeros."""
+    """Return the ranges whose bytes may differ between two layouts. Bytes beyond a layout's size count as zeros."""
     boundaries = sorted({offset for piece in (*old.pieces, *new.pieces) for offset in piece[:2]})
     return merged((start, end) for start, end in pairwise(boundaries) if old.source(start) != new.source(start))
 

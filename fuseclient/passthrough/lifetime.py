@@ -1,4 +1,4 @@
-"""Starts passthrough for a mount, or continues that of an earlier worker, and ends it."""
+"""Starts and stops passthrough for a mount. After a takeover, it continues with the copies of the earlier worker."""
 
 from __future__ import annotations
 
@@ -59,14 +59,17 @@ async def passing_through(
 
 
 def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
-    """Return a client of the broker if the process that has mounted runs one, and otherwise a direct registrar."""
+    """Return a BrokerClient if the process that called mount(2) runs a broker (broker.py), and otherwise a KernelRegistrar."""
     if worker is not None and (worker.directory / BROKER_SOCKET).is_socket():
         return BrokerClient(worker.directory)
     return KernelRegistrar(driver.fd)
 
 
 def _directory(records: PassthroughNotes, limits: CopyLimits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
-    """Return the directory of the copies, or None without passthrough. A successor inherits it regardless of its options."""
+    """Return the directory of the copies, or None if passthrough is off.
+
+    After a takeover, the earlier worker's choice applies, regardless of this worker's options.
+    """
     path = records.directory()
     if path is None and limits.total_bytes and continues:
         _log.warning("passthrough stays off until you mount again, because the takeover records do not mention it")

@@ -1,6 +1,7 @@
 """Saves the state of passthrough for the next worker, as notes in the takeover records.
 
-Handles are noted separately here, because the main records drop a handle that has lost writes, while the kernel still has it.
+Handles get their own notes here, because the main records are not enough: they drop a handle whose writes were lost, although
+the kernel still has that handle open.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ CHANGING: Final = bytes(32)
 class CopyRecord(NamedTuple):
     """The takeover note of one copy.
 
-    `backing` is the kernel's number of the backing file. `digest` is that of the layout whose bytes the copy has. `cluster` is
-    the value of `Parts.cluster` when `is_fenced` was last updated.
+    `backing` is the kernel's number of the backing file. `digest` is the `FileLayout.digest` of the file version that the copy
+    holds. copy.py explains `is_exposed` and `is_fenced`. `cluster` is the value of `Parts.cluster` when `is_fenced` was last
+    updated.
     """
 
     backing: int
@@ -67,7 +69,7 @@ class PassthroughNotes:
         self._set(_COPY + _NUMBER.pack(ino), None if record is None else _COPY_VALUE.pack(*record))
 
     def note_loss(self) -> None:
-        """Record that changes of a mapping were discarded, so that the unmount reports it."""
+        """Record that data written through a memory mapping was discarded, so that the unmount reports the loss."""
         if not self.has_lost:
             self.has_lost = True
             self._set(_LOSS, b"1")

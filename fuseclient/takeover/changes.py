@@ -1,7 +1,8 @@
 """The changes that the metadata service has not answered, and the session that they belong to.
 
-A change is recorded before it is sent or answered under a lease, and with its seq before it is sent (invariant T2). A successor
-resumes the session and sends the changes again, so the service applies each exactly once.
+A change is recorded with its seq before it is sent. A change under a lease is also recorded before the kernel gets its answer
+(invariant T2). After a takeover, the new worker (the *successor*) resumes the session and sends the changes again with the same
+seqs, so the service applies each exactly once.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ _UNKNOWN_OUTCOME: Final = pb.Response(
 class SavedSession(NamedTuple):
     """A session as it is saved in the takeover records.
 
-    `last_seq` is an upper bound of the seqs in use. `logged_seq` is the seq of the latest successful change, for
-    Attach.logged_seqs.
+    `last_seq` is an upper bound of the seqs in use. `logged_seq` is the seq of the latest successful change. It is sent in
+    Attach.logged_seqs, by which the service detects that its state was rolled back.
     """
 
     number: int
@@ -48,9 +49,11 @@ class SavedSession(NamedTuple):
 class RecordedChange:
     """A change that the service has not answered yet.
 
-    `order` is its position among the records, and `unique` the number of the kernel's request, or 0. `response` is the local
-    answer if the change was made under a lease. A commit covers the writes of `file` up to the order `mark`. A batch is sent in
-    place of its `parts`, whose orders range from `first` to `mark`.
+    `order` is the change's position among the records, and `unique` is the number of the kernel's request, or 0. `response` is
+    the local answer if the change was made under a lease.
+
+    `mark` has two uses. In a commit, it is the order of the last write of `file` that the commit covers. In a *batch*, which is
+    a run that is sent in place of the changes in `parts`, `first` and `mark` are the orders of the first and the last part.
     """
 
     request: pb.Request
@@ -73,7 +76,10 @@ class RecordedChange:
 
 
 class RecordedChanges:
-    """The recorded changes of one volume. The names of their outcomes begin with `prefix`."""
+    """The recorded changes of one volume.
+
+    A change's outcome is saved in `requests` under a name: `prefix`, followed by the kind of the operation.
+    """
 
     def __init__(self, slots: Section, requests: RecordedRequests, writes: RecordedWrites, prefix: str) -> None:
         self.prefix = prefix
@@ -102,7 +108,8 @@ class RecordedChanges:
             request = pb.Request.FromString(self._slots.data(record.slot))
             file = self._writes.inherited.get(request.commit_slices.ino)
             response = record.head[kinds.CHANGE_HEAD.size :]
-            # A worker that died while it replaced a change's record has left both. Keep the one with the seq, which sorts last.
+            # If a worker died while replacing a change's record, both the old and the new record exist. Keep the one with the
+            # seq, which sorts last.
             if record.order in by_order:
                 self._drop(by_order[record.order])
             kind = request.WhichOneof("op") or ""
@@ -116,8 +123,8 @@ class RecordedChanges:
                 self.unsent[id(change.request)] = change
             if change.unique:
                 self._requests.expect(change.unique)
-            # A change under a lease has already taken effect. Record its outcome, or drop the writes that it commits, so that
-            # neither is applied a second time.
+            # A change under a lease has already taken effect. Record its outcome, so that a resent request does not repeat it.
+            # For a commit, drop the writes that it covers, so that they are not replayed.
             if change.response:
                 self._took_effect(change, change.response)
         # The parts of a batch keep their own records, without a seq. Move them back into their batch, or they would be
@@ -177,8 +184,8 @@ class RecordedChanges:
     def applied_locally(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
         """Track a change that was applied under a lease.
 
-        If it `waits` in the journal, it is recorded now, before the kernel gets its answer (invariant T2). Otherwise
-        `submitted` follows at once, and records it.
+        `waits` means that the change stays in the journal for a while. It is then recorded now, before the kernel gets its
+        answer (invariant T2). Otherwise `submitted` is called at once, and records the change.
         """
         change = self.unsent[id(request)] = self._new(request, request.WhichOneof("op") or "", request.id)
         change.response = response.SerializeToString()
@@ -223,13 +230,15 @@ class RecordedChanges:
             for member in (*change.parts, change):
                 if member.unique in self._requests.open:
                     self._took_effect(member, member.response or response.SerializeToString())
-                elif not member.response:  # under a lease, a commit's record has dropped its writes already
+                # Only without a lease. Under a lease, `_record` has already dropped the writes that a commit covers.
+                elif not member.response:
                     self._took_effect(member, b"")
                 self._drop(member)
             return
-        if change.parts:  # the journal's replay sends the parts of a refused batch
+        if change.parts:  # the batch was refused, so the journal will resend its parts
             self._split_batch(change)
-        elif change.response:  # the program has seen it succeed, so keep it until it is resent or set aside
+        # The change was made under a lease, and the program has seen it succeed. Keep it until it is resent or set aside.
+        elif change.response:
             change.seq = 0
             self.unsent[id(change.request)] = change
             self._record(change)
@@ -241,8 +250,8 @@ class RecordedChanges:
     def _split_batch(self, batch: RecordedChange) -> None:
         """Turn the parts of a refused batch back into unsent changes.
 
-        Their commits were recorded before the pack was stored. They are recorded again with a reference to the pack, because
-        later commits join that pack.
+        The commits among the parts were recorded before their data was stored in a pack. Record them again with a reference to
+        the pack, because later commits join that pack.
         """
         files = [step.create_file for step in batch.request.run.steps]
         packed = {file.ino: file.data for file in files if file.HasField("data") and not file.data.data}
@@ -279,7 +288,11 @@ class RecordedChanges:
             self._took_effect(change, b"")
 
     def _took_effect(self, change: RecordedChange, response: bytes) -> None:
-        """Drop the writes that a commit covers, or save any other change's outcome for the kernel's request."""
+        """Update the records after a change has taken effect.
+
+        For a commit, drop the writes that it covers. For any other change, save the outcome in case the kernel resends the
+        request.
+        """
         if change.file is not None:
             change.file.committed(change.mark, append=change.request.commit_slices.append)
         elif change.unique:

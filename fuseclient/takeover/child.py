@@ -120,7 +120,10 @@ class Child:
                 os.kill(self.pid, number)
 
     def import_modules(self) -> None:
-        """Import what the worker has imported on its own, such as the S3 library. Later workers then start sooner."""
+        """Import the modules that the worker has imported since its fork, such as the S3 library.
+
+        Later workers inherit them from the holder, and so start sooner.
+        """
         for name in self._modules:
             with contextlib.suppress(Exception):  # some modules cannot be imported by name; the next worker tries again
                 importlib.import_module(name)

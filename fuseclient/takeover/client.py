@@ -30,9 +30,11 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 _Answer = asyncio.Future[pb.Response]
 
 _OPENING: Final = sorted(changes_that(Does.OPEN))
-#: Changes that a request of the kernel must make only once. Commits are covered by writes.py, and locking is idempotent.
+#: Changes that must not be repeated when the kernel resends their request. Commits are not included because writes.py handles
+#: them, and locks because locking is idempotent.
 _ONCE: Final = changes_with(Successor.ONCE)
-#: How long files that an earlier worker has created stay open for the requests that the kernel sends again.
+#: How long to keep the files open that an earlier worker has created, in case the kernel resends the requests that created
+#: them.
 _CREATED_S: Final = 10.0
 
 
@@ -41,9 +43,9 @@ class RecordedSession(Session):
 
     Until a change is submitted, its `id` holds the number of the kernel's request, or 0.
 
-    `is_on_trial` means that the previous holder continues if this worker fails. A new holder may have been given the wrong
-    servers, which do not know the session, and that must not cost the mount its locks. So until the first successful attach, an
-    expiry is only recorded as WAKING.
+    `is_on_trial` means that a new holder is taking over, and that the previous holder resumes if this worker fails. The new
+    holder may have been given the wrong servers, which would report the session as expired. The mount must not lose its locks
+    through that mistake. So until the first successful attach, an expiry only adds a WAKING record, and the lock records stay.
 
     `was_dormant` is true if the session has expired, and no earlier worker has handled that.
     """
@@ -54,7 +56,8 @@ class RecordedSession(Session):
         self._is_on_trial = is_on_trial
         self._records = records
         self._changes = records.changes
-        self._unrecorded: set[int] = set()  # files with inherited writes, whose conditions wait for the next attach
+        # Files with inherited writes whose commit conditions (see `make_conditional`) will be recorded at the next attach.
+        self._unrecorded: set[int] = set()
 
     def restore(self, saved: SavedSession) -> list[tuple[pb.Request, _Answer]]:
         """Continue a session of an earlier worker. Returns its unanswered changes, which are queued again."""
@@ -74,7 +77,8 @@ class RecordedSession(Session):
         self.acked_seq = min(sent, default=saved.last_seq + 1) - 1
         self._answered = set(range(self.acked_seq + 1, saved.last_seq + 1)) - sent.keys()
         unsent = [change.request for change in self._changes.unsent.values()]
-        if any(request.seq for request in unsent):  # the service has refused one, so the journal must replay them all
+        # The service has refused one of these changes, so the journal must replay them all.
+        if any(request.seq for request in unsent):
             return queued
         for request in unsent:
             request.after = next((earlier.seq for earlier, _ in reversed(queued) if earlier.at_ns), 0)
@@ -111,9 +115,10 @@ class RecordedSession(Session):
         super().expire(error)
 
     def make_conditional(self, conditions: dict[int, int]) -> None:
-        """Set and record the conditions of commits. If a file already has one, keep the stricter.
+        """Set and record commit conditions. If a file already has a condition, keep the stricter one.
 
-        A successor has read newer versions than the inherited writes were based on, so its own conditions would miss conflicts.
+        A condition is a log index: the file's commits fail if another mount has written the file after that index. A successor
+        has read newer versions than the inherited writes were based on, so its own conditions would miss conflicts.
         """
         self._set_conditions({ino: min(index, self._conditions.get(ino, index)) for ino, index in conditions.items()})
 
@@ -202,7 +207,8 @@ class RecordedClient(MetaClient):
             outcome = requests.take_outcome(unique, f"{self._records.changes.prefix}{kind}")
         if outcome is None:
             return super().change(request)
-        # The session holds a file that a change has opened. This answer bypasses the session, so add the hold here.
+        # When a change opens a file, the session normally adds a hold, which keeps the file open at the servers. This answer
+        # bypasses the session, so add the hold here.
         if kind in _OPENING and not outcome.errno:
             self.session.hold(Attr(outcome.attr).ino)
         answer: _Answer = self._loop.create_future()
@@ -252,7 +258,8 @@ class WorkerSession:
     async def attach(self) -> None:
         """Start a session, or resume the recorded one, however long the servers take. It is safe to call this again.
 
-        Raises ClientError. On trial, it also raises if the recorded session cannot be resumed, instead of starting a new one.
+        Raises ClientError. With `is_on_trial`, it also raises if the recorded session cannot be resumed, instead of starting a
+        new one.
         """
         if self._is_attached:
             return
@@ -269,7 +276,10 @@ class WorkerSession:
         self._is_attached = True
 
     def report_loss(self) -> None:
-        """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
+        """Make the next fsync report that write-back changes of an earlier worker are lost.
+
+        This does nothing on a mount without leases, which has no such changes.
+        """
         if self._router is not None:
             self._router.journal.losses.add("the mount's process died, and its session or its takeover records did not survive")
 
@@ -279,7 +289,10 @@ class WorkerSession:
             self._router.held.return_all()
 
     def _restore(self, saved: SavedSession) -> list[int]:
-        """Restore the saved session and its holds. Returns the files that unanswered requests of the kernel have created."""
+        """Restore the saved session, and hold its files open.
+
+        Returns the inodes that were created for kernel requests that are still unanswered.
+        """
         records = self._records
         opening = [records.changes.prefix + kind for kind in _OPENING]
         self.inherited_id, self.inherited = saved.number, self.session.restore(saved)
@@ -301,8 +314,8 @@ class WorkerSession:
         if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
             self._releasing.set(_CREATED_S)
             return
-        # The session also holds the files that inherited changes have created. The lease code releases those made under a
-        # lease.
+        # The session also holds the files that inherited changes have created, so release these too. Skip files that were
+        # created under a lease, because the lease code releases them.
         for request, answer in self.inherited:
             is_leased = self._router is not None and request.at_ns
             if request.WhichOneof("op") in _OPENING and not is_leased and answer.exception() is None:
@@ -313,7 +326,7 @@ class WorkerSession:
                 self.meta.release(ino)
 
     def _record_leases(self, router: Router) -> None:
-        """Record the changes under leases from now on, and give the router those of earlier workers."""
+        """Record all further changes under leases, and add the leased changes of earlier workers to the router's journal."""
         changes, journal = self._records.changes, router.journal
         router.on_change = changes.applied_locally
         journal.on_batch = changes.join

@@ -28,7 +28,8 @@ from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
 REQUEST_FILE: Final = "request"
-#: In the saved source of a mount without opens, this separates the directory from the snapshot's number.
+#: A mount of a snapshot may work without OPEN requests. In its `SavedConnection.source`, this text separates the directory from
+#: the snapshot's number.
 WITHOUT_OPENS: Final = " without opens, snapshot "
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
@@ -55,7 +56,7 @@ class SavedConnection:
 
     @property
     def snapshot_source(self) -> str:
-        """The volume and directory of a mount without opens. Empty for other mounts."""
+        """The volume and directory of a snapshot mount that works without OPEN requests. Empty for other mounts."""
         return self.source.rpartition(WITHOUT_OPENS)[0]
 
 
@@ -136,7 +137,9 @@ class FuseConnection:
         os.set_blocking(self.fd, False)
         try:
             return self.buffer[: io.FileIO(self.fd, closefd=False).readinto(self.buffer) or 0]
-        except OSError:  # unmounted: the worker stores what the records have, and its driver ends at once
+        # The mount is gone. The worker still starts, so that it stores the changes in the takeover records, and its driver then
+        # exits at once.
+        except OSError:
             return b""
 
     def _write(self, message: bytes) -> None:

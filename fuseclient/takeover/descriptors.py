@@ -1,7 +1,8 @@
 """Passes the FUSE descriptor of a mount between processes, over a Unix socket in the state directory.
 
-A client connects and gets one byte with the descriptor. Neither side trusts the other, or the directory: no call follows a
-symbolic link in it or waits for long. The directory's path may be longer than a socket's address.
+A client connects, and receives one byte together with the descriptor. Neither side trusts the other side or the contents of the
+directory, so no call follows a symbolic link there or waits for long. Sockets are addressed through /proc/self/fd, because the
+directory's path may be too long for a socket address.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path.name, dir_fd=directory)
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))
-        os.fchmod(listener.fileno(), 0o600)  # the file gets this mode
+        os.fchmod(listener.fileno(), 0o600)  # `bind` creates the socket file with this mode
         listener.bind(f"/proc/self/fd/{directory}/{path.name}")
         if owner is not None:
             socket_fd = _open_socket(path)

@@ -27,9 +27,9 @@ from keelfs.fuseclient.takeover.tree import RecordedTree
 
 #: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10
-#: A resent request gets EIO when its *blame* reaches this limit. A worker's death adds _BLAME_MAX // TRIES_MAX if the request
-#: was running, but only 1 if it was waiting. A waiting request is rarely the cause: an fsync may wait for a slow store while
-#: workers are killed.
+#: A resent request gets EIO when its *blame*, a score for having crashed workers, reaches this limit. A worker's death adds
+#: _BLAME_MAX // TRIES_MAX if the request was running, but only 1 if it was waiting. A waiting request is rarely the cause: an
+#: fsync may wait for a slow store while workers are killed.
 _BLAME_MAX: Final = 100
 
 _UNIQUE_MASK: Final = p.UNIQUE_RESEND - 1
@@ -93,7 +93,9 @@ class RecordingDriver(KernelDriver):
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
         if not self._resends:
-            for volume in self._tree:  # no record says which handles the refused writes have used
+            # Pending writes are failed below, after which the kernel may send truncations that must be refused
+            # (kernel/truncations.py). The handles of these writes are not recorded, so mark all writable handles.
+            for volume in self._tree:
                 for ino, fh in volume.records.inherited_writers:
                     self._ctx.truncations.write_failed(ino, fh)
             # The kernel will not resend the requests that were pending. Without an answer, their callers would hang forever.
@@ -131,8 +133,8 @@ class RecordingDriver(KernelDriver):
         def read_until_empty() -> int | None:
             size = read()
             if size is None and self._read is read_until_empty:
-                # The kernel's queue is empty for the first time, so every resent request has arrived. The others were answered
-                # by an earlier worker, and their records can be dropped.
+                # The kernel's queue is empty for the first time, so every resent request has arrived. Recorded requests that
+                # were not resent had been answered by an earlier worker, so their records can be dropped.
                 self._read = read
                 self._recorded.all_resent()
                 self._opened_by.clear()
@@ -147,7 +149,7 @@ class RecordingDriver(KernelDriver):
     def _receive(self, size: int) -> float:
         opcode, unique, nodeid = _unpack_start(self._buffer)
         if self._continues and nodeid > p.ROOT_ID and nodeid not in self._ctx.nodes:
-            self._ctx.nodes.add(nodeid)  # the kernel has it from an earlier worker
+            self._ctx.nodes.add(nodeid)  # the kernel got this inode from an earlier worker
             self._notifier.old_acls.add(nodeid)
         if opcode in _CHANGING:
             self._recorded.begin(unique & _UNIQUE_MASK)
@@ -200,7 +202,8 @@ class RecordingDriver(KernelDriver):
         ctx: RouteContext | None = None,
     ) -> None:
         if not self._resends:
-            # Record the request, so that a successor can fail it. It is never resent, so the blame field holds its opcode.
+            # Record the request, so that a successor can fail it. This kernel never resends, so the request needs no blame, and
+            # that field is reused for the opcode.
             self._recorded.note_try(unique, route.opcode, time.monotonic())
         elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:
             # The name may have changed since the outcome was recorded, so the kernel must not cache it.

@@ -1,8 +1,8 @@
 """The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies
 (docs/concepts/takeover.md).
 
-It has no event loop and no thread but that of signals.py, so it can fork, and it never accesses the mount. A forked worker
-needs no imports, and runs the holder's release even if another one has been installed since.
+The holder can fork safely, because it has no event loop, and no thread except the one in signals.py. It never accesses the
+mount. A forked worker needs no imports, and runs the holder's release of KeelFS even if a newer one has been installed since.
 
 Besides its descriptor (descriptors.py) it serves `control.sock`, where a client sends one word:
 
@@ -47,7 +47,8 @@ from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 NAME_VARIABLE: Final = "KEELFS_HOLDER"
 #: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
-#: How long a worker may take to exit, or to start if another holder could serve instead. It is well below the session TTL.
+#: How long a worker may take to exit. During a handover, also how long the new holder's worker may take to start. It is well
+#: below the session TTL.
 TIMEOUT_S: Final = 15.0
 _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
@@ -77,8 +78,8 @@ class HolderCommand(Protocol):
 class HolderPlan:
     """The settings of a holder.
 
-    With `attach`, another process mounts and unmounts. `fd` is the FUSE descriptor, if a worker has started this holder because
-    its own has died.
+    With `attach`, another process mounts and unmounts. `fd` is set if the previous holder has died, and its worker has started
+    this holder. It is the FUSE descriptor that the worker passed on.
     """
 
     directory: Path
@@ -109,7 +110,7 @@ class Holder:
         directory = self._plan.directory
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not self._plan.attach:  # otherwise the owner of the mount has chosen who shares the directory
+            if not self._plan.attach:  # with `attach`, the process that mounted decides who may write to the directory
                 _require_own(directory)
             self._lock = os.open(directory / "holder.lock", os.O_RDWR | os.O_CREAT, 0o600)
             if not self._acquire():
@@ -117,7 +118,7 @@ class Holder:
             self._listen()
         except OSError as error:
             raise ClientError(f"cannot use the state directory {directory}: {error.strerror or error}") from error
-        gc.freeze()  # a worker's garbage collections would copy the pages that it shares with the holder
+        gc.freeze()  # otherwise a worker's garbage collections would copy the pages that it shares with the holder
         try:
             return self._keep_serving()
         except ClientError as error:
@@ -227,7 +228,8 @@ class Holder:
 
     def _note_failure(self, child: Child, deaths: int) -> None:
         """Log a worker's failure, or raise ClientError if the holder gives up."""
-        # Once the mount depends on this holder, an error is retried. Exiting could close the last FUSE descriptor.
+        # Once the mount depends on this holder, start another worker after an error. If the holder exited, it could close the
+        # last FUSE descriptor, which would abort the mount.
         is_needed = self._has_served or self._plan.fd is not None
         if child.error is not None and not is_needed:
             raise child.error
@@ -278,7 +280,8 @@ class Holder:
                 if self._has_timed_out(child.signalled_s):
                     child.kill()
             elif self._stopping_s is not None and (self._plan.attach or self._fd is None or child.serves):
-                # With `attach`, the mount must outlive this holder, so the worker keeps the session. SIGTERM makes it unmount.
+                # With `attach`, the mount must outlive this holder, so LEAVE_SIGNAL makes the worker exit with its session
+                # still open. Without `attach`, SIGTERM makes the worker unmount.
                 child.send_signal(LEAVE_SIGNAL if self._plan.attach else signal.SIGTERM)
             elif self._stopping_s is not None and self._has_timed_out(self._stopping_s):
                 child.kill()
@@ -294,7 +297,8 @@ class Holder:
         if self._has_served:
             return
         self._has_served = True
-        # Do this before releasing the predecessor, which removes the mount's record if that still names it.
+        # Call `ready` before letting the previous holder exit. On exit, a holder removes the mount's record if the record still
+        # names that holder.
         self._command.ready()
         if self._predecessor is not None:
             with contextlib.suppress(OSError), self._predecessor as connection:

@@ -1,4 +1,7 @@
-"""Records the sets of inodes that a mount has read, so that its successor reports them (keelfs/client/files/used_files.py)."""
+"""Saves the sets of inodes that a mount has read, so that the next worker can report these reads to the servers.
+
+See keelfs/client/files/used_files.py.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,10 @@ from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord
 
 
 class RecordedSet:
-    """Saves a set of inodes as records of one kind, one for each page of the set. Implements PageLog."""
+    """Saves a set of inodes as takeover records of one kind. Implements PageLog.
+
+    Each record holds one *page* of the set: the bitmap of PAGE_NUMBERS consecutive inode numbers.
+    """
 
     def __init__(self, slots: Section, kind: int) -> None:
         self._slots = slots
@@ -32,8 +38,8 @@ class RecordedSet:
         slots = self._slots
         slot = slots.put(self._kind, slots.next_order(), kinds.PAGE_HEAD.pack(page), bits.to_bytes(PAGE_NUMBERS // 8))
         if slot == MISSING:
-            # There was no room. Do without this page, because a missing record makes a successor discard all records, including
-            # the written data.
+            # The records are full. Skip this page, and drop the MISSING slot. Otherwise a successor would treat the records as
+            # incomplete, and discard all of them, including written data.
             slots.drop(slot)
         else:
             self._replace(page, slot)

@@ -1,6 +1,7 @@
-"""The kinds of takeover records, and the layouts of their heads. All belong to slots.FORMAT_VERSION.
+"""The kinds of takeover records, and their layouts in format slots.FORMAT_VERSION.
 
-`unique` is the kernel's number of a request, without the bit that marks it as sent again; 0 = none.
+A record has a *head* with its fields, optional *data*, and an *order*, which is its sequence number. `unique` is the kernel's
+number of a request without the resend bit, or 0 if there is no request.
 """
 
 from __future__ import annotations
@@ -24,25 +25,29 @@ CONDITION: Final = 13  # the session has expired, and a file's writes must not o
 #: Kinds from this number on are optional: a release drops those that it does not know. So adding one needs no new format.
 OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value
-UNREPORTED: Final = 130  # a page of the inodes whose reads the servers have not recorded
-CACHED: Final = 131  # a page of the inodes that the kernel reads without a request
+UNREPORTED: Final = 130  # a bitmap of inodes whose reads the servers have not recorded yet
+CACHED: Final = 131  # a bitmap of inodes that the kernel can read without sending a request
 
-FAILED_WRITE_NOTE: Final = b"fw"  # followed by an inode and a handle (kernel/truncations.py); value: 1
+# The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
+FAILED_WRITE_NOTE: Final = b"fw"
 #: The name prefixes of the notes about junctions. Each comment gives the rest of the name, and the value.
 SECTION_NOTE: Final = b"js"  # an attached volume's name; value: the number of its section, in decimal
-JUNCTION_NOTE: Final = b"jj"  # the inode; value: the parent volume, "/", the attached one if any, "/", the attributes
+JUNCTION_NOTE: Final = b"jj"  # the inode; value: PARENT_VOLUME/ATTACHED_VOLUME/ATTRIBUTES; the second may be empty
 HOMES_NOTE: Final = b"jh"  # the number of a bitmap (junctions/homes.py), and the volume's name; value: the bitmap
-LOSS_NOTE: Final = b"jl"  # a volume's name, or none for all others; value: 1 if its next session reports a loss, or 0
+LOSS_NOTE: Final = b"jl"  # a volume's name, or empty for the default; value: 1 if a loss must be reported, else 0
 MOVE_NOTE: Final = b"jm"  # an inode whose rename has failed at a junction; value: the name of the other volume
-URL_NOTE: Final = b"ju"  # value: volume, "/" and directory of a mount whose URL crosses a junction
+URL_NOTE: Final = b"ju"  # nothing; value: the VOLUME/DIRECTORY to which the mount's URL resolves through junctions
 
-SESSION_HEAD: Final = struct.Struct("<QQQQQ")  # session, a bound on its seqs, volume, root, a logged seq; data: the secret
-#: seq (0: not sent yet), unique, the order of the last write that it commits (its mark), the first order of a BATCH; then the
-#: response under a lease. Data: Request
+# The head has the session's number, an upper bound of its seqs, the volume ID, the root inode, and the seq of the latest
+# successful change. The data is the session's secret.
+SESSION_HEAD: Final = struct.Struct("<QQQQQ")
+#: The head has the seq (0 if not sent yet), unique, mark and first. For a commit, mark is the order of the last write that it
+#: covers. For a BATCH, first and mark are the orders of its first and last part. The local Response follows if the change was
+#: made under a lease. The data is the Request.
 CHANGE_HEAD: Final = struct.Struct("<QQQQ")
 WRITE_HEAD: Final = struct.Struct("<QqQqQ??")  # inode, offset, unique, mtime, version, append, kill_priv; data: the bytes
 OUTCOME_HEAD: Final = struct.Struct("<Q")  # unique; then the name of the operation. Data: Response
-TRIES_HEAD: Final = struct.Struct("<QId")  # unique, its blame (driver.py), when it last came (monotonic seconds)
+TRIES_HEAD: Final = struct.Struct("<QId")  # unique, blame for crashes (driver.py), monotonic time of the last attempt
 HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique
 LOCK_HEAD: Final = struct.Struct("<QBQQ")  # inode, kind, owner, handle
 PAGE_HEAD: Final = struct.Struct("<Q")  # the number of the page; data: its bitmap

@@ -1,4 +1,7 @@
-"""Small named values that a worker leaves for the next one. A release that does not know them drops them."""
+"""Notes: small named values that a worker leaves for the next worker.
+
+They are optional records, so a release of KeelFS that does not know them drops them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The takeover records of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
+"""The takeover records of a mount: the state that a new worker cannot get from the kernel or the servers.
 
     requests.py   outcomes of the kernel's unanswered requests        changes.py     the session, and its unanswered changes
     writes.py     written data that is not committed                  here           open files and locks
@@ -61,7 +61,10 @@ class VolumeRecords:
     def __init__(
         self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, records: list[SlotRecord]
     ) -> None:
-        """Load a volume's records. `prefix` begins the names of its outcomes. Raises DamagedRecords."""
+        """Load a volume's records. Raises DamagedRecords.
+
+        `prefix` is prepended to the names under which the outcomes of the volume's changes are saved.
+        """
         self.slots = slots
         self.requests = requests
         self.writes = RecordedWrites(slots, requests, space)
@@ -136,8 +139,8 @@ class VolumeRecords:
     def end_session(self) -> dict[int, int]:
         """Drop all records that belong to the session. Returns the number of the kernel's request for each unanswered seq.
 
-        This includes the handles that can write or have locks, because a successor refuses writes through a handle that it does
-        not know (invariant T6).
+        This includes the handles that can write or have locks. A successor refuses writes through a handle without a record, so
+        programs cannot continue unaware of the loss (invariant T6).
         """
         uniques = self.changes.end_session()
         self.lose_writes({file.ino for file in self.writes.files})
@@ -272,7 +275,7 @@ class TakeoverRecords:
         return {fh: handle for volume in (self.top, *self.attached.values()) for fh, handle in volume.handles.items()}
 
     def truncations(self) -> Truncations:
-        """Return a Truncations that starts with the marks of earlier workers, and records new ones."""
+        """Return a Truncations that knows the failed writes of earlier workers, and records new ones."""
         return _RecordedTruncations(self.notes)
 
     def add(self, name: str) -> VolumeRecords:

@@ -1,6 +1,7 @@
 """Rebuilds the open files, written data and locks of earlier workers, before the successor serves the volume.
 
-Recovery only reads records, or changes them as a serving worker does. So it may die at any point, too (invariant T5).
+Recovery changes the records only in the ways that a serving worker does. So a worker may also die at any point during recovery
+(invariant T5).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
     """Restore the open files, unstored writes and locks of earlier workers.
 
     `released` collects the (inode, handle) pairs that the kernel closes in the meantime. The session may end at any `await`,
-    and the records then drop what is lost. So this function reads them again after each one.
+    which drops the records of lost writes and locks. So this function reads the records again after each `await`.
     """
     meta = worker.meta
     # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
@@ -49,8 +50,9 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
             _abandon_files(records, {file.ino: error})
             file.losses += 1
     records.writes.inherited.clear()
-    # If the session has expired, other mounts may have written these files, so the replayed data must be committed
-    # conditionally or set aside. Either this worker has woken the session, or an earlier one has, and left conditions.
+    # If the session has expired, other mounts may have written these files. The replayed data must then be committed only if
+    # there was no such write, and otherwise be set aside. In the first case below, this worker has woken the session. In the
+    # second, an earlier worker has done so, and has listed the affected files in `records.conditions`.
     if worker.session.was_dormant and worker.session.id == worker.inherited_id:
         files.reset(DORMANT)
     else:
@@ -60,7 +62,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
         worker.session.make_unconditional(ino)
     lock_handles = {(key.ino, fh) for key, fh in records.inherited_locks if fh in records.locks.get(key, ())}
     for ino, fh in lock_handles | released:
-        if fh not in records.handles:  # the kernel has closed it, so nothing else would release it and its locks
+        if fh not in records.handles:  # the kernel has already closed the handle, so nothing else would release its locks
             files.locks.release(ino, fh)
     for file in open_files:
         files.table.closed(file)
@@ -85,7 +87,7 @@ def _reopen_files(records: VolumeRecords, worker: WorkerSession, files: FileSyst
     open_files = [files.table.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
-    # The session ended before these files were in the table, so they have missed that reset.
+    # The inherited session ended before these files were in the table. They missed the reset at its end, so repeat it.
     if worker.session.id != worker.inherited_id:
         files.reset(EXPIRED)
     return open_files
@@ -97,7 +99,7 @@ async def _replay_writes(writes: RecordedWrites, file: OpenFile) -> None:
     while inherited is not None and (write := inherited.oldest()) is not None:
         if write.size and file.data.needs_flush_before(
             _offset(file, write), write.size, write.append
-        ):  # another mount truncated it
+        ):  # this happens if another mount has truncated the file
             await file.data.flush()
             continue
         # With `replaying` set, the write keeps its existing record. With a second record, a crash now would apply it twice.

@@ -1,7 +1,8 @@
 """The kernel's unanswered requests, and what each has done so far.
 
-After a takeover the kernel sends such a request again, with the same number, and the worker runs it from the start. When it
-reaches a change that it has made before, it gets the recorded outcome instead (invariant T3).
+After a takeover the kernel sends such a request again, with the same number, and the new worker runs it from the start. If an
+earlier worker has already made one of the request's changes, the recorded outcome is used instead of repeating the change
+(invariant T3).
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.slots import Section, SlotRecord
 from keelfs.protos import meta_pb2 as pb
 
-#: The request on whose behalf the code runs. Its tasks inherit the value.
+#: The number of the kernel's request that is being handled. Tasks that the handler starts inherit the value.
 CURRENT: Final = ContextVar("request", default=0)
 WRITTEN: Final = "write"  # the name of a write's outcome
-#: A request's blame (driver.py) is reset if its attempts are further apart than this.
+#: A request's *blame*, its score for having crashed workers (driver.py), is reset if its attempts are further apart than this.
 SERIES_S: Final = 30.0
 _TRIES: Final = ""  # the name under which `open` lists a request's TRIES record
 
@@ -28,7 +29,7 @@ class RecordedRequests:
         self._slots = slots
         #: By request: the slots of its records, by the name of the operation.
         self.open: dict[int, dict[str, int]] = {}
-        #: By request: outcomes from earlier workers that it has not used yet.
+        #: By request: the outcomes that earlier workers have recorded, until `take_outcome` returns them.
         self.earlier: dict[int, dict[str, pb.Response]] = {}
         self.tries: dict[int, tuple[int, float]] = {}  # by request: its blame and its last attempt, from earlier workers
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
@@ -64,7 +65,7 @@ class RecordedRequests:
         return blame if now_s - at_s < SERIES_S else 0
 
     def note_try(self, unique: int, blame: int, now_s: float) -> None:
-        """Record that this worker is handling the request, with the blame that a successor will find if it dies now."""
+        """Record that this worker is handling the request. If the worker dies now, its successor will find this `blame`."""
         head = kinds.TRIES_HEAD.pack(unique, blame, now_s)
         self.open.setdefault(unique, {})
         self._replace(unique, _TRIES, self._slots.put(kinds.TRIES, self._slots.next_order(), head))
@@ -98,7 +99,10 @@ class RecordedRequests:
             self.earlier.pop(unique, None)
 
     def all_resent(self) -> None:
-        """Drop the records of requests that were not resent, and so had been answered. The kernel's queue must be empty."""
+        """Drop the records of requests that the kernel has not resent, because an earlier worker has answered them.
+
+        Call this only once the kernel's queue is empty.
+        """
         for unique in self._expected:
             self.answered(unique)
         self._expected.clear()

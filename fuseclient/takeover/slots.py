@@ -4,7 +4,8 @@
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
     slot                kind (0: free), checksum, order, two lengths, head, data
 
-The top 16 bits of an order are the number of the record's section. Each attached volume has one; the rest is in section 0.
+A record's *order* is its sequence number. The top 16 bits of the order are the number of the record's *section*. Each volume
+that is attached at a junction has its own section. All other records are in section 0.
 
 A record exists from the moment that its first byte is stored, and until that byte is cleared (invariant T1). Records never
 move or change. Nothing is synced: like the mount, the records need not survive a reboot.
@@ -158,8 +159,8 @@ class Slots:
             os.posix_fallocate(self._fd, slots.start, _SLAB_BYTES)
         except OSError:
             return False
-        # Mark all slots as free before the table lists the slab. If `trim` could not punch it out, it still has old bytes,
-        # which a successor would read as records.
+        # Mark all slots as free before the table lists the slab. If `trim` could not punch a hole for the slab, the slab still
+        # has old bytes, which a successor would read as records.
         self._map[slots.start : slots.stop : slots.step] = bytes(len(slots))
         self._map[_TABLE_AT + slab] = self._sizes[slab] = size_class
         self._free[size_class].extend(reversed(slots))

@@ -25,7 +25,7 @@ class HolderState(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HolderStatus:
-    """A holder's status. `takeovers` counts the workers that have continued the mount, and `holder` is its host name."""
+    """A holder's status. `takeovers` counts the workers that have continued the mount. `holder` is the holder's host name."""
 
     state: HolderState = HolderState.STARTING
     error: str = ""
@@ -45,7 +45,7 @@ def read_status(directory: Path) -> HolderStatus | None:
     The file is not trusted, so this follows no symbolic link, never blocks, and truncates long strings.
     """
     try:
-        # With an opener, `open` also closes the descriptor when it refuses a directory.
+        # Use an opener instead of passing a descriptor, which `open` would leak if the path is a directory.
         with open(
             directory / STATUS_FILE, "rb", opener=lambda path, flags: os.open(path, flags | _UNTRUSTED_OPEN_FLAGS)
         ) as file:

@@ -1,7 +1,7 @@
 """Records the junctions that a mount has encountered, and the volume of each inode below them (invariant T7).
 
-A successor serves as soon as it has resumed the mounted volume. It resumes the attached ones in the background, and only their
-own calls wait for that. So a Raft group that is unreachable does not stop the other volumes.
+A new worker starts to serve as soon as it has resumed the session of the mounted volume. It resumes the attached volumes in the
+background, and each call waits only for its own volume. So a Raft group that is unreachable does not stop the other volumes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 
-HOMES_MAX: Final = 1 << 17  # bitmaps in the records: 34 MiB
+# The most bitmaps to record, which take 34 MiB. A bitmap marks the inodes in one range of numbers that belong to a volume,
+# their *home*.
+HOMES_MAX: Final = 1 << 17
 _RETRY_S: Final = 5.0
 
 _log = get_logger(__name__)
@@ -38,7 +40,7 @@ class RecordedTree(TreeLog):
         self._is_proven = is_proven
         self._records = records
         self._attached = {name: self._volume(name, continues=True) for name in records.attached}
-        self._volumes: AttachedVolumes | None = None  # a mount of a snapshot has none
+        self._volumes: AttachedVolumes | None = None  # stays None for a mount of a snapshot
         self._resuming = BackgroundTasks()
 
     def __iter__(self) -> Iterator[RecordedVolume]:
@@ -58,7 +60,8 @@ class RecordedTree(TreeLog):
         )
 
     def _ended(self, name: str, has_loss: bool) -> None:
-        # The volume's records are about to be removed. Keep the loss in a note, so that its next session reports it.
+        # The volume's records are about to be removed. Keep the loss in a note, so that the volume's next session reports the
+        # loss.
         if has_loss and self._attached[name].continues:
             self._records.tree.set_loss(name, is_due=True)
         del self._attached[name]

@@ -1,4 +1,4 @@
-"""The notes about junctions and the volumes below them. kinds.py has their layouts."""
+"""Takeover notes (notes.py) about junctions and the volumes that are attached there. kinds.py has their layouts."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from keelfs.client.junctions.volumes import Junction
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 
-ANY_VOLUME: Final = ""  # stands for all volumes, because lost records may have had changes of any
+ANY_VOLUME: Final = ""  # Stands for all volumes. If the records are lost, it is unknown which volumes have lost changes.
 _NUMBER_BYTES: Final = 8
 _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 
 
 class TreeNotes:
-    """The takeover notes about attached volumes. `url`, `junctions` and `moves` are those of earlier workers."""
+    """The takeover notes about attached volumes.
+
+    `url`, `junctions` and `moves` have the values that earlier workers left. `moves` maps each inode whose rename has failed at
+    a junction to the target volume of that rename.
+    """
 
     def __init__(self, notes: WorkerNotes) -> None:
         """Parse the inherited notes. Raises ValueError and struct.error."""
@@ -27,13 +31,14 @@ class TreeNotes:
         parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
         self.junctions = [(parent.decode(), attached.decode(), Attr(attr)) for parent, attached, attr in parts]
         self.moves = {int.from_bytes(ino): name.decode() for ino, name in notes.take(kinds.MOVE_NOTE).items()}
-        #: The bitmaps by volume and number, least recently used first. Inherited ones are in the order of their last change.
+        #: Bitmaps of the inodes that belong to each volume, by (volume, bitmap number), least recently used first. Inherited
+        #: bitmaps are in the order of their last change.
         self.homes = {
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
             for name, value in notes.take(kinds.HOMES_NOTE).items()
         }
-        #: By volume: True if it must report a loss, and False if it has been opened since, which overrides ANY_VOLUME. For a
-        #: volume without an entry, ANY_VOLUME applies.
+        #: By volume: whether its next session must report lost changes. The entry for ANY_VOLUME applies to volumes without an
+        #: entry. A volume that has been opened since the loss has False, which overrides ANY_VOLUME.
         self.losses = {name.decode(): bool(int(value)) for name, value in notes.take(kinds.LOSS_NOTE).items()}
 
     def has_loss(self, volume: str) -> bool:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 class RecordedVolume(VolumeLog):
     """A volume with takeover records.
 
-    `continues` means that an earlier worker has started the session. `ended` is called when the session is over. Its argument
-    is true if changes were lost, and no file system has been notified of that.
+    `continues` means that an earlier worker has started the session. `ended(has_loss)` is called when the session is over.
+    `has_loss` is true if changes were lost, and `recover` has not passed that loss on to a FileSystem.
     """
 
     def __init__(
@@ -39,7 +39,8 @@ class RecordedVolume(VolumeLog):
         self.records = records
         self.continues = continues
         self.write_log = records.writes.file
-        # Only open files or unsaved changes prove that the earlier worker has served this volume.
+        # `is_proven` skips the startup checks of the object store, because an earlier worker has passed them with the same
+        # settings. Only open files or unsaved changes prove that the earlier worker has served this volume.
         self.is_proven = is_proven and bool(records.inherited_inodes or self.has_unsaved)
         self._released: set[tuple[int, int]] = set()
         self._is_on_trial = is_on_trial
@@ -97,7 +98,10 @@ class RecordedVolume(VolumeLog):
             cache.reconnected()
 
     async def close(self) -> None:
-        """Close the session, unless it is inherited and not recovered yet. Closing that one would drop its records."""
+        """Close the session.
+
+        An inherited session that is not recovered yet stays open, because closing it would drop its records.
+        """
         if self.awaits_recovery and self.records.changes.session is not None:
             return
         has_loss = self._recovered is None and self.records.changes.loss_slot is not None

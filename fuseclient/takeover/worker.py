@@ -1,7 +1,8 @@
-"""A worker: the holder's child that serves the file system. fuseclient/mount.py assembles the mount, and calls these parts.
+"""A worker: the holder's child process, which serves the file system. fuseclient/mount.py uses it to assemble the mount.
 
-A worker ends in one of three ways. After an unmount it stores everything and closes the session. When it is asked to leave, it
-stores what it can and keeps the session. After any failure it exits at once, because cleaning up would end the session.
+A worker exits in one of three ways. After an unmount, it stores everything and closes the session. When it is asked to *leave*
+for a successor, it stores what it can and keeps the session open. After any failure it exits at once, because cleaning up would
+close the session.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
     from keelfs.client.filesystem import FileSystem
 
 LEAVE_SIGNAL: Final = OWN_SIGNAL
-#: How long an exiting worker stores data while it still serves requests, and how long after it has stopped reading them.
+#: A leaving worker stores data for up to STORE_S while it still serves requests. It then stops reading requests, and stores
+#: data for up to DRAIN_S more.
 STORE_S: Final = 5.0
 DRAIN_S: Final = 2.0
 _TRIM_S: Final = 10.0
@@ -118,14 +120,17 @@ class Worker:
         return self._connection is None
 
     def has(self, flag: InitFlag, *, wanted: bool) -> bool:
-        """Whether the connection has this capability: `wanted` for the first worker, and what was negotiated for later ones."""
+        """Return whether the connection has this capability.
+
+        For the first worker, which has not negotiated yet, the result is `wanted`.
+        """
         return wanted if self._saved is None else self._saved.agreed.has(flag)
 
     def skips_opens(self, snapshot: int, *, wanted: bool) -> bool:
-        """Return whether the mount works without OPEN requests. The first worker decides this, by `wanted`.
+        """Return whether the mount works without OPEN requests, as a mount of a snapshot can.
 
-        `snapshot` is the number of the snapshot that now contains the root, or 0. Raises ClientError if the kernel's caches
-        belong to another snapshot.
+        The first worker returns `wanted`, and later workers keep that decision. `snapshot` is the number of the snapshot that
+        now contains the root, or 0. Raises ClientError if the kernel's caches belong to another snapshot.
         """
         without_opens = f"{self._source}{WITHOUT_OPENS}{snapshot}"
         if self._saved is None:
@@ -161,8 +166,8 @@ class Worker:
     async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""
         self.records.space.limit = min(self.records.space.limit, dirty_bytes_max)
-        # New handles must differ from all that the kernel still has, including those without a record. Start at the time in
-        # microseconds: no worker issues handles that fast, so all earlier numbers are lower.
+        # New handle numbers must differ from all that the kernel still has, including those without a record. So start at the
+        # current time in microseconds. No worker issues more than one handle per microsecond, so all earlier numbers are lower.
         files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(self.records.handles, default=0))
         await self.tree.top.recover(parts.data, parts.keyring, files)
 
@@ -240,7 +245,8 @@ class Worker:
 
     async def _store_and_exit(self, driver: RecordingDriver) -> None:
         """Store what can be stored quickly, return the leases, and exit with the session still open."""
-        # Store most of the data while still serving, which keeps the pause short. What remains is in the records.
+        # Store most of the data while still serving, which keeps the pause short. The successor finds any unstored data in the
+        # takeover records.
         await asyncio.wait([self._tasks.start(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return

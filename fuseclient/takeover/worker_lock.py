@@ -1,8 +1,8 @@
 """Lets one worker at a time use a state directory, also across containers.
 
-A file lock cannot do that. A killed worker may have a thread in the kernel that drops cached pages, and waits for a read that
-only the successor can answer. Until then the process keeps its descriptors, and so its file locks. But the kernel releases a
-robust mutex as soon as the thread that owns it has died.
+A file lock would deadlock. A killed worker may have a thread that is stuck in the kernel while dropping cached pages, because
+it waits for a READ that only the successor can answer. Until that answer, the killed process keeps its descriptors, and so its
+file locks. This module therefore uses a robust mutex, which the kernel releases as soon as the owning thread has died.
 """
 
 from __future__ import annotations

@@ -1,13 +1,16 @@
-"""Written data that is not committed yet. Each write is a record, until a recorded or answered commit covers it.
+"""Saves uncommitted writes in the takeover records.
 
-A file's appends and its other writes are committed separately, each in the order of writing. So a commit covers all writes of
-one of the two types up to some position (invariant T4). A successor writes the remaining ones again.
+A write's record is dropped once a commit that covers the write has been answered, or has been recorded under a lease.
+
+A file's appends and its other writes are committed separately, each in the order of writing. So a commit covers either all
+appends or all other writes up to some record, its *mark* (invariant T4). A successor replays the remaining writes.
 
 The size of the records is limited. At half of the limit, a volume that is being written flushes all its files. At the limit,
-its writers wait for that flush, except for users with few records. They never wait for another volume, whose servers may be
-unreachable.
+the volume's writers wait for that flush, except for users with few records. Writers never wait for the flush of another volume,
+because its servers may be unreachable.
 
-On an encrypted volume, each worker encrypts the data with a key of its own, which the records hold wrapped by a data key.
+On an encrypted volume, each worker encrypts the data with its own key. The records store that key, wrapped by a data key of the
+volume.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ class RecordedWrites:
         self.store: Callable[[], Coroutine[None, None, object]] | None = None
         self.storing = BackgroundTasks()  # at most one call of `store`
         self.version_of: Callable[[int], int] = lambda ino: 0
-        self.files: set[FileWrites] = set()  # those with records
+        self.files: set[FileWrites] = set()  # the files that have recorded writes
         self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not replayed yet
         self.replaying: RecordedWrite | None = None
         #: By inode: the writes that are about to be committed, and the order of the last one that the commit covers.
@@ -146,7 +149,8 @@ class RecordedWrites:
         if self.storing.is_busy:
             is_over_limit = space.by_user.must_wait(USER.get(), space.used, space.limit)
             return _wait_for_flushes([*self.storing]) if size and is_over_limit else None
-        # Flush if the records are half full, and this volume has written half of its equal share since its last flush.
+        # Flush if the records are half full, and this volume has written half of its share since its last flush. Each volume
+        # has an equal share of the limit.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
             self.storing.start(self.store())
@@ -161,7 +165,7 @@ class RecordedWrites:
 
 
 class FileWrites:
-    """The records of one writer. Implements WriteLog (data/writer.py)."""
+    """The recorded writes of one open file. Implements WriteLog (data/writer.py)."""
 
     __slots__ = ("_queues", "_volume_writes", "ino", "mark")
 
@@ -188,7 +192,8 @@ class FileWrites:
         replaying = self._volume_writes.replaying
         needs_record = any(self._queues) if replaying is None else not replaying.size
         if needs_record:
-            # Appends are committed last, and the last commit decides the time.
+            # Record the mtime as an empty write. Queue it with the appends if there are any, because they are committed last,
+            # and the last commit sets the mtime.
             self.wrote(_NO_OFFSET, memoryview(b""), mtime_ns, append=bool(self._queues[True]), kill_priv=False)
 
     def commits(self, mark: int, appended_end: int) -> None:
@@ -198,7 +203,8 @@ class FileWrites:
 
     def stored(self, mark: int) -> None:
         self._volume_writes.committing.pop(self.ino, None)
-        if self in self._volume_writes.files:  # under a lease, the commit's record has dropped the writes already
+        # Under a lease, the writes were already dropped when the commit was recorded.
+        if self in self._volume_writes.files:
             self.committed(mark, append=False)
             self.committed(mark, append=True)
 
@@ -231,5 +237,8 @@ class FileWrites:
 
 
 async def _wait_for_flushes(flushes: list[asyncio.Future[object]]) -> None:
-    """Wait for these flushes only. Waiting until none runs could starve, because other writers keep starting new ones."""
+    """Wait for these flushes only.
+
+    Waiting until no flush is running could take forever, because other writers keep starting new ones.
+    """
     await asyncio.wait(flushes)

@@ -34,7 +34,8 @@ class VersionsWorkload:
             if recorder.rng.random() < 0.3:
                 version += 1
                 if recorder.invoke("write", own_file, version, lambda: replace(root / own_file, version)).kind == INFO:
-                    # The indeterminate rename could overwrite a later version, so continue with a new file.
+                    # The rename's outcome is unknown. It could still take effect and overwrite a later version, so continue
+                    # with a new file.
                     own_file, version = f"v{recorder.client}-{recorder.process}", 0
                 return
             names = sorted(name for name in _list(root) if "." not in name)

@@ -18,7 +18,8 @@ from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Kind, Operation
 
 #: After an indeterminate operation, a process continues under a new number, which is higher by this much.
 _NEXT_PROCESS: Final = 1000
-#: Offsets a process's number on another mount. It exceeds the processes per mount, and stays well below _NEXT_PROCESS.
+#: When a process uses another mount, a multiple of this is added to its process number. It exceeds the number of processes per
+#: mount, and stays well below _NEXT_PROCESS.
 _OTHER_MOUNT_OFFSET: Final = 100
 #: The pause after an unexpected error, because the mount may be down for a while.
 _PAUSE_S: Final = 0.2
@@ -39,7 +40,10 @@ class Recorder:
     """Invokes the operations of one logical process on one mount, and records them in the history."""
 
     def __init__(self, history: int, began: float, client: int, process: int, rng: random.Random) -> None:
-        """Append events to the descriptor `history`, with times relative to `began`, the monotonic start time of the run."""
+        """Create a recorder that appends events to the file descriptor `history`.
+
+        Event times are relative to `began`, the start of the run on the monotonic clock.
+        """
         self._history = history
         self._began = began
         self._name_count = 0

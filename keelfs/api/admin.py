@@ -39,7 +39,7 @@ class Quota:
     soft_bytes: int = 0
     soft_inodes: int = 0
     grace_s: int = 0
-    trash_bytes: int = 0  # the budget of its trash; 0: as large as the quota
+    trash_bytes: int = 0  # the budget of the directory's trash; 0 means as large as the quota
     trash_inodes: int = 0
 
 
@@ -103,7 +103,7 @@ class Watch:
     def __init__(self, shown: AnyPath, top: bytes, junction: bytes) -> None:
         self._error_path, self._top, self._junction = shown, top, junction
         self._client: AdminClient | None = None
-        # Kept if a call is cancelled, so that no change is lost.
+        # The pending read of the next change. It is kept if its caller is cancelled, so that no change is lost.
         self._next: asyncio.Future[changes.Change | None] | None = None
         self._is_closed = False
         self._runner = runner()
@@ -163,7 +163,7 @@ class Watch:
             while not self._is_closed:
                 future = self._next = self._next or in_daemon_thread(lambda: next(self._source, None))
                 await asyncio.wait([future])
-                if self._next is future:  # otherwise it is closed, or another caller has taken the change
+                if self._next is future:  # otherwise the watch was closed, or another caller has taken the change
                     self._next = None
                     change = future.result()
                     return None if change is None else self._convert(change)

@@ -166,7 +166,7 @@ class AsyncFile:
     async def _read_into(self, target: Lent, offset: int) -> int:
         count = target.size
         part_bytes, concurrency = parts_of_read(self._client.config.buffer_bytes)
-        # The last part includes any short remainder, which would not be cached as a read of its own.
+        # Merge a short remainder into the last part. As a separate small read, it would not be cached.
         last_start = max(count - PART_BYTES, 0) // part_bytes * part_bytes
 
         async def fill_part(start: int) -> None:

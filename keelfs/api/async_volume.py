@@ -433,7 +433,7 @@ class AsyncVolume:
 
     @on_loop
     async def symlink(self, target: AnyPath, path: AnyPath) -> None:
-        """Create a symbolic link. This API follows only relative links that stay below its directory."""
+        """Create a symbolic link. This API follows only relative links that stay below the volume object's root."""
         with OsErrors(target, path):
             paths, raw = await self._paths(), encoded(target)
             resolved = await paths.free(path)

@@ -1,4 +1,4 @@
-"""The client behind a volume object, which each process starts separately at its first use."""
+"""The client behind a volume object. Each process starts its own client when it first uses the volume object."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ _PERMITTED_MAX: Final = 10_000
 class Client:
     """A session with its caches and data path. Create it with `start`, on the event loop that uses it.
 
-    It neither checks permissions nor resolves paths: paths.py does that. `files` crosses junctions, and the other attributes
-    belong to the top volume.
+    The client neither checks permissions nor resolves paths: paths.py does that. `files` also reaches the volumes behind
+    junctions. All other attributes cover only the top volume, to which the session is attached.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class Client:
         #: Caches successful ACL checks by (encoded attributes, caller, mask). It needs no invalidation, because changing an ACL
         #: also changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
-        self._has_host_ids = has_host_ids()  # a process with threads cannot change its user namespace
+        # This can be cached, because a process with threads cannot change its user namespace.
+        self._has_host_ids = has_host_ids()
 
     @classmethod
     async def start(cls, config: Config, refusal: str = "") -> Client:
@@ -136,7 +137,8 @@ class Client:
 async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     name = f"{socket.gethostname()}: Python (process {os.getpid()})"
     leases = config.leases and not config.read_only
-    # A gateway's session is transient, so that `keelfs gc` can delete the objects of its unfinished uploads after a crash.
+    # A gateway's session is transient: it does not stay dormant when it expires. So after a crash, `keelfs gc` can delete the
+    # objects of the gateway's unfinished uploads.
     options = pb.Attach(consistency=CONSISTENCY[config.consistency], transient=config.transient and not leases)
     access = replace(config.access, note=shared_note(VolumeUrl(url.addresses, url.volume)))
     return await MetaClient.connect(
@@ -145,10 +147,12 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
 
 
 async def top_of_grant(config: Config) -> VolumeUrl:
-    """Return the URL of the grant that covers `config.url`, or of the snapshot that it names with `@`. Raises ClientError.
+    """Return the URL of the granted directory that covers `config.url`. Raises ClientError.
 
-    The URL need not exist: this tries it and then each ancestor, until one exists. It cannot start at the root, because the
-    servers choose the grant by the directory, and log each attempt outside a grant as a refusal.
+    If `config.url` names a snapshot with `@`, return the URL of that snapshot instead.
+
+    `config.url` need not exist: the search goes up through its ancestors until one exists. The search cannot start at the root,
+    because the servers choose the grant by the directory, and log each attempt outside a grant as a refusal.
     """
     url, not_found = config.url, None
     while True:
@@ -158,7 +162,7 @@ async def top_of_grant(config: Config) -> VolumeUrl:
             if (attached_url := junction.follow(url)) is None:
                 raise
             below = (await top_of_grant(replace(config, url=attached_url))).subdir
-            if url.subdir[len(junction.path) :].startswith(b"@"):  # the top is that snapshot
+            if url.subdir[len(junction.path) :].startswith(b"@"):  # the URL names a snapshot of the junction
                 return replace(url, subdir=junction.path + b"@" + attached_url.subdir.split(b"/")[1])
             return replace(url, subdir=(junction.path + b"/" + below).rstrip(b"/"))
         except ClientError as error:
@@ -170,14 +174,18 @@ async def top_of_grant(config: Config) -> VolumeUrl:
         else:
             await meta.close()
             before, separator, after = url.subdir.rpartition(b"@")
-            # Use the snapshot as the root. Its directory may be deleted, which makes it unreachable from the grant's root.
+            # Use the snapshot as the root. If the snapshotted directory is deleted, no path from the grant's root reaches the
+            # snapshot.
             if separator and not is_live(meta.root):
                 return replace(url, subdir=before + separator + after.partition(b"/")[0])
             return replace(url, subdir=meta.terms.path)
 
 
 class _ClientLifecycle:
-    """Starts and closes one client. The runner owns this object even while the client is still connecting."""
+    """Starts and closes one client.
+
+    This object registers with the runner (runner.py) at once, so that a client that is still connecting is also closed at exit.
+    """
 
     def __init__(self, config: Config) -> None:
         self.runner = runner()

@@ -176,7 +176,7 @@ async def batches(paths: PathResolver, ino: int, *, plus: bool) -> AsyncGenerato
 
 
 async def listing_with_attributes(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
-    """List a directory with the attributes of all entries, or of none if the caller may not search it."""
+    """List a directory with its entries' attributes. If the caller lacks search permission, every `attr` is None."""
     items = await listing(paths, directory, prefix)
     try:
         await paths.require(directory, os.X_OK)

@@ -23,7 +23,10 @@ _FLAG: Final = re.compile(r"--(tls-ca|tls-cert|tls-key|token-file|insecure|key-f
 
 
 class OsErrors:
-    """Converts FsError and ClientError in its block to OSError with these file names, or ValueError for a bad argument."""
+    """A context manager that converts FsError and ClientError to an OSError about `path` and `path2`.
+
+    An error that reports a bad argument becomes a ValueError instead.
+    """
 
     __slots__ = ("_path", "_path2")
 

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
     from keelfs.api.async_file import Range
 
-#: Larger than Python's default, because each refill is a call to another thread. Even a small random read fills it all.
+#: Larger than Python's default, because each refill is a call to another thread. The cost is that even a small random read
+#: fills the whole buffer.
 BUFFER_BYTES: Final = 128 << 10
 
 
@@ -58,7 +59,7 @@ class RawFile(io.RawIOBase):
                 return self._read_into(target, offset)
 
     def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
-        """Read each (start, stop) in parallel, and return the bytes that each slice [start:stop] selects."""
+        """Read the (start, stop) ranges in parallel. For each, return the file's bytes [start:stop], as in Python slicing."""
         return runner().call(partial(self._inner.read_ranges, list(ranges)))
 
     def pwrite(self, data: Buffer, offset: int) -> int:

@@ -37,7 +37,7 @@ class Lent:
 
     @classmethod
     def of_data(cls, data: Buffer) -> Self:
-        """Borrow data that is only read, or copy it if it is not contiguous."""
+        """Borrow a buffer for reading only. A buffer that is not contiguous is copied instead."""
         with memoryview(data) as view:
             return cls(view if view.c_contiguous and view.nbytes else view.tobytes())
 

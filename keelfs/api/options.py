@@ -36,7 +36,7 @@ class Options(TypedDict, total=False):
     cache_dir: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     cache_size: int | str
     cache_free: str
-    cache_group: str  # read through this group, with weight 0
+    cache_group: str  # read from this cache group, but store no blocks for it (weight 0)
     group_encryption: bool  # False is --no-group-encryption
     buffer_size: int | str
     store_timeout: float | str
@@ -59,7 +59,7 @@ class Options(TypedDict, total=False):
 class Config(ClientConfig):
     read_only: bool = False
     leases: bool = False
-    transient: bool = False  # see `transient` in the protobuf message Attach
+    transient: bool = False  # the session does not stay dormant after it expires
     admin: str = ""  # admin addresses, if they differ from the defaults
 
 
@@ -69,7 +69,8 @@ def config_of(url: str, options: Options) -> Config:
         raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(Options.__annotations__)}")
     options = cast("Options", {name: value for name, value in options.items() if value is not None})
     for name, value in options.items():
-        if name in _SWITCHES and not isinstance(value, bool):  # both "false" and 0 would become truthy strings
+        # `_settings` would turn "false" or 0 into a string, which counts as true.
+        if name in _SWITCHES and not isinstance(value, bool):
             raise ValueError(f"the option {name} must be True or False, not {value!r}")
     with OsErrors(url):
         parsed, settings = VolumeUrl.parse(url), _settings(options)
@@ -115,7 +116,10 @@ def _text(value: object) -> str:
 
 
 def _is_writable(directory: Path) -> bool:
-    """Whether the directory, or its nearest existing ancestor, is writable. A container's user often has no home."""
+    """Return whether the directory, or its nearest existing ancestor, is writable.
+
+    The default cache directory may not be, because a container's user often has no home directory.
+    """
     nearest = next(path for path in (directory, *directory.parents) if os.path.exists(path))
     return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
 

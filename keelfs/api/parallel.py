@@ -21,6 +21,7 @@ async def for_each(items: Collection[T], job: Callable[[T], Awaitable[object]], 
     async def work() -> None:
         for item in remaining:
             await job(item)
-            await asyncio.sleep(0)  # a job that only hits caches never yields, and would starve the session
+            # A job that only hits caches never yields. Without this sleep, such jobs would starve the session's tasks.
+            await asyncio.sleep(0)
 
     await run_together(work() for _ in range(min(width, len(items))))

@@ -165,9 +165,10 @@ class PathResolver:
         return await act(await self.again().find(path, follow=follow))
 
     async def last_volume(self, names: list[bytes]) -> tuple[int, list[bytes]]:
-        """Return the inode of the last junction on a path, or else the root, and the names below it.
+        """Return the inode of the last junction on a path, and the names below that junction.
 
-        The path must not contain symbolic links, but need not exist.
+        If the path has no junction, return the root's inode and all names. The path must not contain symbolic links, but need
+        not exist.
         """
         ino = top = self.files.root
         skipped = 0
@@ -179,7 +180,10 @@ class PathResolver:
         return top, names[skipped:]
 
     def again(self) -> PathResolver:
-        """Return a resolver for a retry. Its lookups go to the server, which keeps the inodes found alive for a few seconds."""
+        """Return a resolver for retrying a call after another client has changed the path.
+
+        The new resolver's lookups go to the server, which keeps the resulting inodes alive for a few seconds.
+        """
         self.files.expect_repeated_lookups(_RETRY_PID)
         return PathResolver(self.client, self.caller._replace(pid=_RETRY_PID))
 
@@ -202,7 +206,8 @@ class PathResolver:
         caller, fields = self.caller, attr.fields
         if caller.uid == 0:
             return
-        if attr.inode_flags & JUNCTION:  # attributes from a listing are not those of the attached volume
+        # A listing gives the attributes of the junction's empty directory, so fetch those of the attached volume's root.
+        if attr.inode_flags & JUNCTION:
             attr = await result_of(self.files.attributes.getattr(attr.ino, None))
             fields = attr.fields
         if caller.uid == fields.uid:

@@ -36,8 +36,8 @@ class Origin(NamedTuple):
 
     own: Permissions
     barriers: list[Permissions]
-    inherits: bool  # the copy starts with the permissions that its directory gives it, instead of `own`
-    settings: Sequence[Loss]  # the source's settings that no copy preserves
+    inherits: bool  # the copy inherits permissions from its new parent directory, instead of taking `own`
+    settings: Sequence[Loss]  # settings of the source that a copy always loses, such as a quota
 
     def limits(self, with_own: bool) -> list[Permissions]:
         return [*self.barriers, self.own] if with_own else self.barriers
@@ -50,7 +50,8 @@ class Protector:
         self._files, self._caller = paths.files, paths.caller
 
     async def permissions(self, attr: Attr) -> Permissions:
-        if attr.inode_flags & JUNCTION:  # a listing shows the directory that the volume hides
+        # A listing gives the attributes of the junction's empty directory, so fetch those of the attached volume's root.
+        if attr.inode_flags & JUNCTION:
             attr = await result_of(self._files.attributes.getattr(attr.ino, None))
         names = () if lacks_xattrs(attr) else acl.NAMES if is_directory(attr) else (acl.ACCESS,)
         return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *[await self._value(attr, name) for name in names])
@@ -62,7 +63,7 @@ class Protector:
     async def deliberate_protection(self, parent: Attr, directory: Attr) -> list[Loss]:
         """Like `own_protection`, but return an empty list if the directory's permissions look like the defaults.
 
-        That is the case if they are what a plain mkdir by its owner would give, with a umask that keeps no user out.
+        The defaults are what a plain mkdir by the directory's owner would give, with a umask of 022 or a more permissive one.
         """
         losses = await self.own_protection(directory)
         if not losses or set(losses) & set(protection.SETTINGS):
@@ -87,7 +88,8 @@ class Protector:
         source_ancestors = {await self.permissions(attr) for attr in way[:-1] if attr.ino not in common}
         target_ancestors = {await writer.permissions(attr) for attr in target if attr.ino not in common}
         own, parent = await self.permissions(way[-1]), await self.permissions(way[-2:][0])
-        # An ordinary source takes on the group and the ACL of a team's directory, as it would with cp.
+        # If the source is readable by all and involves no ACLs, its copy inherits the group and the default ACL of the target
+        # directory (such as a team's), as it would with cp.
         inheritable = _inheritable(await writer.permissions(target[-1]))
         is_ordinary = not (own.access or own.default or parent.default) and own.mode & 0o044 == 0o044
         inherits = is_ordinary and inheritable not in ((None, b""), _inheritable(parent))
@@ -143,7 +145,8 @@ class Protector:
             return template
         if template[1:] == initial[1:]:
             return initial
-        # A chmod by somebody outside the group clears the setgid bit.
+        # A chmod by a user outside the group clears the setgid bit. So such a user can keep an inherited group only if that bit
+        # is not needed.
         may_keep = template.gid in (caller.gid, *caller.groups) or (
             template.gid == initial.gid and not template.mode & stat.S_ISGID
         )
@@ -152,7 +155,7 @@ class Protector:
     async def _change(self, attr: Attr, current: Permissions, target: Permissions) -> None:
         """Change the permissions of an inode that other users cannot access yet.
 
-        The owner and group are set first, so that the new ACL and mode never give access to the old ones.
+        The owner and group are set first, so that the new ACL and mode never apply to the previous owner and group.
         """
         attributes, caller = self._files.attributes, self._caller
         if current[:2] != target[:2]:

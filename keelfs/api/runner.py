@@ -4,7 +4,7 @@ A client must answer the servers while the program is busy, so it never runs on 
 
 - Fork: the thread pauses between two callbacks, so that the child inherits no lock from it. The child closes its copies of the
   loop's sockets, never frees or uses the parent's objects, and starts a thread of its own when it needs one.
-- Exit: open files are flushed and the sessions end. A blocking call of a daemon thread then ends that thread silently.
+- Exit: open files are flushed and the sessions end. From then on, a daemon thread that makes a blocking call exits silently.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class _Loop(asyncio.SelectorEventLoop):
         try:
             return super().run_in_executor(executor, _as_own_thread, func, *args)
         except RuntimeError as error:
-            # Python stops all thread pools before it waits for other threads and runs exit handlers.
+            # At exit, Python stops all thread pools before it waits for other threads and runs exit handlers. Those may still
+            # use a volume, so fall back to a plain thread.
             if "cannot schedule" not in str(error):
                 raise
             return in_daemon_thread(functools.partial(func, *args))
@@ -171,14 +172,14 @@ class Runner:
         return call.outcome()
 
     def start(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Run `work` on the loop, after all earlier calls, and only log its error. Safe in a finalizer."""
+        """Schedule `work` on the loop, after all earlier calls, without waiting. Errors are logged. Safe in a finalizer."""
         if self.is_current:
             self._loop.call_soon_threadsafe(_Call(functools.partial(_logged, work), lambda: None).start, self)
 
     def run_delaying_forks(self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Run `work` as a task, and make any fork wait until it has finished.
 
-        `work` may import modules, and a child that was forked meanwhile would inherit their held import locks.
+        `work` may import modules. A child that was forked during an import would inherit a lock that is never released.
         """
         return self._connecting.add(asyncio.ensure_future(work))
 
@@ -202,7 +203,8 @@ class Runner:
     # exit
 
     def _exit_daemon_thread(self) -> None:
-        # The main thread is a daemon if a daemon thread has forked this process, as in a pool that replaces its workers.
+        # Never stop the main thread. It counts as a daemon if a daemon thread has forked this process, as happens in a pool
+        # that replaces its workers.
         if self._is_exiting and (thread := threading.current_thread()).daemon and thread is not threading.main_thread():
             raise SystemExit
 
@@ -241,7 +243,10 @@ class Runner:
             resume.set()
 
     def abandon(self) -> None:
-        """Disown the runner in a forked child. Redirect its descriptors to /dev/null, so that their numbers are not reused."""
+        """Disown the parent's runner in a forked child.
+
+        The loop's descriptors are redirected to /dev/null instead of being closed, so that their numbers are not reused.
+        """
         # Leak the runner. Otherwise its finalizers would act on the parent's behalf, even at exit.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
         null_fd = os.open(os.devnull, os.O_RDWR)
@@ -253,7 +258,7 @@ class Runner:
 def _is_open(file: IO[Any]) -> bool:
     try:
         return not file.closed
-    except ValueError:  # it is detached
+    except ValueError:  # `detach()` was called on the file
         return False
 
 
@@ -299,24 +304,28 @@ def finish() -> None:
     if _runner is not None:
         _runner.finish()
     if _has_frozen:
-        gc.unfreeze()  # the interpreter's last collection flushes the local files that the program has left open
+        # Unfreeze, so that the interpreter's last garbage collection flushes the local files that the program has left open.
+        gc.unfreeze()
 
 
 def _finish_with_worker(instance: Runner) -> None:
-    """Close the sessions when a multiprocessing worker exits, which runs no exit handlers.
+    """Arrange to close the sessions when a multiprocessing worker exits.
 
-    Otherwise other clients would have to wait for its lease to expire.
+    Such a worker runs no exit handlers. Without this, other clients would have to wait for the worker's leases to expire.
     """
     if (util := sys.modules.get("multiprocessing.util")) is None or not instance.is_current:
         return
     if sys.modules["multiprocessing"].parent_process() is not None:
         util.Finalize(None, _finish_after_threads, exitpriority=-100)
-    else:  # the child of a fork server imports the program before it becomes a worker
+    else:  # The child of a fork server imports the program before it becomes a worker, so check again at that point.
         util.register_after_fork(instance, _finish_with_worker)
 
 
 def _finish_after_threads() -> None:
-    """Call `finish` after all other threads. Python 3.11 runs a worker's finalizers before it waits for them."""
+    """Call `finish` once all other non-daemon threads have exited.
+
+    Python 3.11 runs a worker's finalizers before it joins those threads.
+    """
 
     def other_threads() -> list[threading.Thread]:
         excluded = threading.current_thread(), threading.main_thread()
@@ -341,7 +350,8 @@ def _in_child() -> None:
     _runner = None
     _starting = threading.Lock()
     if parent_runner is not None:
-        gc.freeze()  # a finalizer of the parent's garbage, such as gRPC's, may wait forever for a thread that the child lacks
+        # Never collect the parent's objects: a finalizer, such as gRPC's, may wait forever for a thread that the child lacks.
+        gc.freeze()
         _has_frozen = True
         parent_runner.abandon()
 

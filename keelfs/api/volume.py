@@ -77,7 +77,7 @@ class Volume:
 
     def close(self) -> None:
         """Store the data of open files, and end the session. Raises OSError if data was lost."""
-        if sys.is_finalizing():  # in a finalizer of the program; the exit handler has ended the session
+        if sys.is_finalizing():  # Python is shutting down, and the exit handler has already ended the session.
             return
         if not may_wait():
             runner().start(self._inner.close)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _NAME_MAX: Final = 255
 _VALUE_MAX: Final = 65536
 _PUBLIC: Final = (b"system.", b"security.", b"trusted.")  # reading these needs no permission on the file
-#: The tags of each kind of entry: without a name, and with one.
+#: The tags of each kind of ACL entry. The second tag is for entries that name a user or group.
 _TAGS: Final = {
     "user": (acl.USER_OBJ, acl.USER),
     "group": (acl.GROUP_OBJ, acl.GROUP),
@@ -59,7 +59,8 @@ async def remove(paths: PathResolver, attr: Attr, attribute: AnyPath) -> None:
 async def _changeable(paths: PathResolver, attr: Attr, attribute: AnyPath) -> bytes:
     name = name_of(attribute)
     paths.require_writable()
-    if not name.startswith((*_PUBLIC, b"user.")):  # the server checks permissions only for these namespaces
+    # The server checks permissions only for the listed namespaces, so check all others here.
+    if not name.startswith((*_PUBLIC, b"user.")):
         await paths.require(attr, os.W_OK)
     return name
 

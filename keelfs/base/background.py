@@ -1,8 +1,11 @@
 """Starts a long-running command in the background and waits until it is ready.
 
-The parent runs the same command again in a new session with `--ready-fd`. The child writes one line into that pipe when it is
-ready, followed by any remarks for the user, or else the reason why it failed, and the parent returns. No fork without exec: the
-child of a process with gRPC or obstore threads would inherit locks that are never released.
+The parent runs the same command again in a new session (setsid(2)), and passes it a pipe with `--ready-fd`. When the child is
+ready, it writes READY into the pipe, followed by any remarks for the user. If it fails, it writes the reason instead. In both
+cases, the parent then returns.
+
+A fork without exec would not be safe: the child of a process with gRPC or obstore threads would inherit locks that are never
+released.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from typing import Final
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 
-#: The command for a child Python, which imports nothing from the working directory, and ignores PYTHONPATH if this one does.
+#: The command that starts a child interpreter. The child imports nothing from the working directory, and ignores PYTHONPATH if
+#: this process does.
 PYTHON: Final = (sys.executable, "-I" if sys.flags.isolated else "-P")
 READY: Final = b"ready\n"
 _FLAGS: Final = ("-d", "--background")
@@ -42,7 +46,7 @@ class ReadyPipe:
         self._write(reason.encode("utf-8", "surrogateescape"))
 
     def close(self) -> None:
-        """Close the pipe in a forked process, which leaves the report to the parent."""
+        """Close the pipe without reporting. A forked process calls this, because its parent makes the report."""
         self._write(b"")
 
     def _write(self, data: bytes) -> None:
@@ -94,7 +98,8 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
         answer = pipe.read(_MESSAGE_MAX)
     if answer.startswith(READY):
         for remark in answer.removeprefix(READY).decode("utf-8", "replace").splitlines():
-            from keelfs.base.console import say  # a mount's holder imports this module, and must stay small
+            # Imported late, because a mount's holder imports this module and must stay small.
+            from keelfs.base.console import say
 
             say(remark)
         return child

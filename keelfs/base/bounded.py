@@ -38,7 +38,9 @@ class BoundedMap(OrderedDict[K, V]):
 class Recent(Generic[K, V]):
     """An approximate LRU cache. It keeps at least the `limit // 2` most recently used entries, and at most `limit`.
 
-    It has two generations. Used entries move to the young one. When that is full, it replaces the old one, which is dropped."""
+    Entries are kept in two generations, and move to the young generation when they are used. When the young generation is full,
+    it becomes the old one, and the previous old generation is dropped.
+    """
 
     __slots__ = ("_half", "_old", "_young")
 

@@ -1,7 +1,7 @@
 """Allocates and copies large buffers without holding the interpreter lock for long.
 
-The C allocator is the pool. Python, obstore and the compressors all allocate from it, and a buffer returns to it when its last
-view is gone. So no code has to release a buffer, and none can reuse one too early.
+There is no buffer pool other than the C allocator, which Python, obstore and the compressors all use. A buffer is freed when
+its last view is gone. So no code has to release a buffer, and no buffer can be reused too early.
 """
 
 from __future__ import annotations
@@ -85,18 +85,22 @@ def as_bytes(parts: Sequence[Buffer]) -> bytes:
 
 
 def pool_freed_buffers(limit_bytes: int) -> None:
-    """Let the allocator keep up to `limit_bytes` of freed buffers for all threads together. By default, glibc returns them to
-    the kernel, which then spends a quarter of a transfer on clearing new pages.
+    """Let the allocator keep up to `limit_bytes` of freed buffers, for all threads together.
 
-    This changes the whole process, so commands call it and the library does not. Call it before threads start."""
+    By default, glibc returns freed buffers to the kernel, and zeroing new pages then takes a quarter of a transfer's time.
+
+    The setting affects the whole process, so only commands call this function, not the library. Call it before threads start.
+    """
     use_one_arena()
     _mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
     _mallopt(_M_TRIM_THRESHOLD, min(limit_bytes, _INT_MAX))
 
 
 def use_one_arena() -> None:
-    """Let all threads allocate from one arena. By default, glibc has up to eight for each core, and each keeps megabytes that
-    its threads have freed. Call it before threads start."""
+    """Let all threads allocate from one malloc arena. Call this before threads start.
+
+    By default, glibc has up to eight arenas per core, and each arena retains megabytes of freed memory.
+    """
     _mallopt(_M_ARENA_MAX, 1)
 
 

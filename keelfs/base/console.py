@@ -1,4 +1,4 @@
-"""Output of the commands: data on stdout, messages on stderr, tables and progress only for people.
+"""The output of commands. Data goes to stdout, and messages to stderr. Tables and progress displays are not meant for scripts.
 
 `--json` writes one JSON document to stdout and nothing else. Color and progress appear only on a terminal (rich obeys
 NO_COLOR).
@@ -53,7 +53,7 @@ def command(*words: object) -> str:
 
 def say(message: str) -> None:
     """Print a status message to stderr, ignoring write errors."""
-    if sys.stderr is not None:  # the caller may have closed it
+    if sys.stderr is not None:  # None if the process was started with stderr closed
         with contextlib.suppress(OSError):
             sys.stderr.write(plain(message, keep="\n") + "\n")
             sys.stderr.flush()

@@ -38,7 +38,8 @@ def current_credentials() -> dict[str, str]:
     """Reread this process's credentials file. Return {} if there is none, or if it is unusable or has no secrets."""
     path = Path(os.environ.get(CREDENTIALS_VARIABLE, ""))
     try:
-        if path.is_file() and _SECRET.search(path.read_bytes()):  # a pipe can be read only once
+        # Accept only regular files, because a pipe cannot be read a second time.
+        if path.is_file() and _SECRET.search(path.read_bytes()):
             return read_credentials(path)
     except OSError:  # the file may be readable only by systemd, as root
         pass

@@ -13,7 +13,7 @@ class Credit:
         self._balance = min(balance, limit)
 
     def __bool__(self) -> bool:
-        """Whether more work may start. It may overdraw the credit."""
+        """Whether more work may start. Any positive balance suffices, even if the work costs more."""
         return self._balance > 0
 
     def earn(self, amount: float) -> None:

@@ -1,8 +1,8 @@
-"""Starts coroutines at once, in the caller's stack frame. One that never waits needs no task and no turn of the event loop.
+"""Starts coroutines eagerly, in the caller's stack frame. A coroutine that never waits needs no task or event loop iteration.
 
 A coroutine gets its task only when it first waits. Until then it must not use `asyncio.current_task`, `timeout`, `wait_for` or
-`TaskGroup`: they would find no task, or the caller's. `asyncio.wait` with a timeout works. tests/unit/base/test_eager.py has
-ruff ban them wherever operations run.
+`TaskGroup`: they would find no task, or the caller's. `asyncio.wait` with a timeout works. tests/unit/base/test_eager.py uses
+ruff to ban those four in all code that file system operations run.
 
 Python 3.12 has eager tasks, but they create a task for every call, and a request that the cache answers never waits.
 Microseconds per call, on Python 3.14 with uvloop:

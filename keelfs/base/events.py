@@ -1,4 +1,7 @@
-"""Waits for an asyncio.Event with a timeout. This needs a task, so eagerly started operations must not use it (eager.py)."""
+"""Waits for an asyncio.Event with a timeout.
+
+The timeout needs a current task. File system operations start without a task (eager.py), so they must not use this module.
+"""
 
 from __future__ import annotations
 

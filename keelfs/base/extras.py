@@ -8,7 +8,8 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
-#: For each extra: the feature that needs it, and the modules that `require` looks for. The stores catch their own ImportError.
+#: For each extra: the feature that needs it, and the modules that `require` looks for. The extras for object stores list no
+#: modules, because those stores catch the ImportError themselves.
 EXTRAS: Final = {
     "azure": ("an identity in Azure", ()),
     "dashboard": ("the dashboard", ("jinja2", "starlette", "uvicorn")),
@@ -23,9 +24,10 @@ _BUILD_NEEDS: Final = {"pyfuse3": "gcc, pkg-config and libfuse3-dev"}
 
 
 def missing(extra: str, reason: object) -> ClientError:
-    """Return the error that explains how to install an extra, from a clone because KeelFS is not on PyPI.
+    """Return the error that explains how to install an extra.
 
-    It quotes `reason`, the import error, because the extra may be installed but lack a shared library.
+    The instructions use a Git clone, because KeelFS is not on PyPI. The message quotes `reason`, the import error, because the
+    extra may be installed but lack a shared library.
     """
     build = f". It is built from source, and needs {_BUILD_NEEDS[extra]}" if extra in _BUILD_NEEDS else ""
     return ClientError(

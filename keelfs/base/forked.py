@@ -32,7 +32,8 @@ _T = TypeVar("_T")
 
 #: The default limit. More processes would gain little, and each takes up to 100 MiB.
 _PROCESSES_MAX: Final = 8
-#: The limit on exited children whose results are queued behind an earlier child's. Each holds two descriptors.
+#: Results are yielded in order, so a finished child may have to wait for an earlier one. This limits the number of waiting
+#: children, each of which costs two descriptors.
 _WAITING_MAX: Final = 64
 _BATCH: Final = 1024
 _LENGTH: Final = struct.Struct(">Q")
@@ -44,7 +45,7 @@ def silent(_title: str) -> AbstractContextManager[Callable[[int, int], None]]:
 
 
 class Processes(NamedTuple):
-    """Runs work in up to `most` processes. 0 means one per core, up to eight, and 1 means no forking."""
+    """Runs work in up to `most` processes. `most=0` means one per core, up to eight, and `most=1` means no forking."""
 
     most: int = 1
     progress: Progress = silent

@@ -1,11 +1,11 @@
-"""Makes the kernel refuse the symbolic links that another user could plant on a path while root uses it.
+"""Protects commands that run as root from symbolic links that another user could plant on a path.
 
 The guard is a bind mount with `nosymfollow`, in a mount namespace of its own. It covers the first directory on the path that
 another user can change. Only root can rename or replace that directory, so no other user can bypass the guard.
 
 The guard applies to the calling thread, and to the threads and processes that it starts later, until they end.
 
-A command whose mounts must appear on the machine cannot use that namespace. It calls `require_unexposed` instead.
+A command whose mounts must be visible to other processes cannot use that namespace. It calls `require_unexposed` instead.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _ONLY_ROOT: Final = _Trusted(0)
 
 
 def guard(path: Path, *, with_subdirectories: bool) -> Path:
-    """Disable symbolic links on the path to a directory, if another user can change it or an ancestor.
+    """Disable symbolic links on the path to a directory, if another user can change the directory or one of its ancestors.
 
     Return the absolute path, with root's own links resolved. The directory need not exist. With `with_subdirectories`, also
     guard it if another user can change a subdirectory. Raises ClientError and OSError.
@@ -154,7 +154,10 @@ def _is_exposed_inside(directory: Path) -> bool:
 
 
 def _has_program(directory: Path) -> bool:
-    """Whether KeelFS or Python is installed below the directory. Checkouts and virtual environments need their links."""
+    """Return whether KeelFS or Python is installed below the directory.
+
+    Such a directory cannot be guarded, because checkouts and virtual environments need their symbolic links.
+    """
     return any(Path(path).is_relative_to(directory) for path in (sys.prefix, sys.base_prefix, __file__))
 
 
@@ -166,7 +169,8 @@ def _is_exposed(directory: Path, names: list[str], trusted: _Trusted) -> bool:
     if not os.path.isdir(directory):  # the command will create it, or report that it is missing
         return False
     status = directory.stat()
-    owners = (0, os.stat("/").st_uid, trusted.uid)  # in a user namespace, the machine's root has another ID
+    # Also trust the owner of "/", because in a user namespace the host's root has another ID than 0.
+    owners = (0, os.stat("/").st_uid, trusted.uid)
     is_group_trusted = status.st_gid == trusted.gid and not _has_acl(directory)
     others_write = stat.S_IWOTH if is_group_trusted else stat.S_IWGRP | stat.S_IWOTH
     if status.st_uid in owners and not status.st_mode & others_write:
@@ -191,7 +195,8 @@ def _mount(top: Path) -> None:
     libc.call("unshare", _CLONE_NEWNS)
     libc.call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # keep the guard from propagating to the host
     libc.call("mount", bytes(top), bytes(top), None, _MS_REC | _MS_BIND, None)
-    # Private, because a file system that the user mounts there later would arrive without the flag.
+    # Make the mount private. Otherwise a file system that the other user mounts there later would propagate into this
+    # namespace, without `nosymfollow`.
     attributes = struct.pack("4Q", _MOUNT_ATTR_NOSYMFOLLOW, 0, _MS_PRIVATE, 0)
     libc.call("syscall", _MOUNT_SETATTR, _AT_FDCWD, bytes(top), _AT_RECURSIVE, attributes, len(attributes))
 

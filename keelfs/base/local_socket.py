@@ -34,7 +34,7 @@ async def listening(
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError), contextlib.closing(writer):
-            # The socket's mode is not enough: it depends on the umask until the chmod.
+            # Check the peer's user. The socket's mode is not enough, because it depends on the umask until the chmod below.
             peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
             if _CREDENTIALS.unpack(peer)[1] in (0, os.geteuid()):
                 await answer(reader, writer)
@@ -55,6 +55,6 @@ async def listening(
     finally:
         server.close()
         with contextlib.suppress(OSError):
-            if os.stat(path).st_ino == inode:  # otherwise it belongs to the next mount
+            if os.stat(path).st_ino == inode:  # otherwise a newer mount has replaced the socket
                 os.unlink(path)
         tasks.cancel()

@@ -110,8 +110,10 @@ def _hidden(module: str) -> Iterator[None]:
 
 
 class _Lossy:
-    """A stream whose writes never fail: a full disk or a closed pipe loses log lines but does not stop the process. With
-    `keelfs server -d` the log is on the same disk as the data."""
+    """A stream that ignores write errors, so that a full disk or a closed pipe only loses log lines.
+
+    This matters for `keelfs server -d`, whose log file is on the same disk as the data.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream

@@ -7,7 +7,7 @@ import ipaddress
 import sys
 from urllib.parse import urlsplit
 
-#: Set by KeelFS's own programs. A program that only imports the Python API keeps its libraries as they are.
+#: Set by KeelFS's own programs. The libraries of a program that only imports the Python API are not patched.
 is_own_program = False
 
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
 PAGE_NUMBERS: Final = 1024
-#: At most 15 MB.
+#: Limits a set to 15 MB of memory.
 PAGES_MAX: Final = 1 << 16
 
 
 class PageLog(Protocol):
-    """Saves a set for another process."""
+    """Records each changed page of a NumberSet, so that another process can rebuild the set."""
 
     def save(self, page: int, bits: int) -> None:
         """Replace a page; remove it if `bits` is 0."""

@@ -1,7 +1,8 @@
 """Divides the work of a command among processes that never talk to each other: `--part I/N`.
 
-A hash of an item's key decides its part. So neither the order of a listing nor the other items matter, and a part that runs
-again, later or on another machine, gets the same items. Parts of different releases may run together: never change the hash.
+A hash of an item's key decides which part owns the item. So the assignment depends neither on the order of a listing nor on the
+other items, and a part gets the same items when it runs again, even on another machine. Never change the hash, because the
+parts of one job may run different releases.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 _DIGITS_MAX: Final = 100
 #: Longer than any useful timeout, but still within the range that timers accept.
 _DURATION_MAX_S: Final = float((1 << 32) - 1)
-#: Other tools count in MiB, GiB or megabits, so a smaller number without a unit is unlikely to mean bytes.
+#: The smallest number that `parse_large_size` accepts without a unit, apart from 0. Other tools count in MiB, GiB or megabits,
+#: so a user who writes a smaller number probably does not mean bytes.
 _BARE_BYTES_MIN: Final = 1_000_000
 
 _SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kmgtp]?)(i?b?)\s*$", re.IGNORECASE)
@@ -81,7 +82,8 @@ def parse_long_duration(text: str) -> float:
 
 def parse_age(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
     """Parse the age of files into seconds. Raises a usage error."""
-    # Somebody who writes 30 or 6m may mean days or months, and would lose everything that is older than a few minutes.
+    # Reject bare numbers and the unit "m". A user who writes 30 or 6m may mean days or months, and would lose every file that
+    # is older than a few minutes.
     if not re.fullmatch(r"[0-9]+[dhs]", text):
         raise error(f"{text!r} needs whole days, hours or seconds; write for example 30d or 12h")
     return int(parse_duration(text, error))

@@ -42,12 +42,15 @@ class CpuShare:
     """Limits background threads to a fraction of one core in total, because they compete with the event loop for the GIL."""
 
     def __init__(self, share: float) -> None:
-        self._pace = Pace(int(share * 1e9))  # nanoseconds in place of bytes
+        self._pace = Pace(int(share * 1e9))  # this Pace counts nanoseconds of CPU time instead of bytes
 
     @contextmanager
     def working(self) -> Iterator[Callable[[], None]]:
-        """Charge the block's CPU time to the share. Yields a function to call between steps, which may pause the thread.
-        A short block pauses only once, so it does not queue behind every step of a long one."""
+        """Charge the CPU time of the `with` block to the share.
+
+        Yields a function to call between steps of the work, which may pause the thread once it has used `_STEP_NS` of CPU time.
+        So a short job pauses only at its end, and does not queue behind every step of a long job.
+        """
         charged_ns = time.thread_time_ns()
 
         def pause(min_ns: int = _STEP_NS) -> None:

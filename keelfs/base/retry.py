@@ -14,7 +14,7 @@ from typing import Final
 
 from keelfs.base.chance import CHANCE
 
-_EXPONENT_MAX: Final = 100  # a loop may fail for months, and a power of floats overflows
+_EXPONENT_MAX: Final = 100  # without a cap, the float power would overflow in a loop that fails for months
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
     DIR/keelfs-progress/STEP         one line of JSON per result; renamed into place once complete and durable
     DIR/keelfs-progress/STEP.files/  large files of a step
 
-The results decide what gc deletes, so only the user may have access to them.
+The saved results decide which objects `keelfs gc` deletes, so other users must not have access to them.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class SavedSteps:
         """Delete the saved steps once the command has its result, so that the next run starts over."""
         if self.directory is not None:
             with _explained(self.name):
-                (self.directory / _TASK).unlink()  # first, because leftovers without the task file are never used
+                # Remove the task file first. Without it, a later run ignores whatever an interrupted removal has left.
+                (self.directory / _TASK).unlink()
             shutil.rmtree(self.name, ignore_errors=True)
 
 

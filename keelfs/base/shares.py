@@ -1,4 +1,7 @@
-"""Fair sharing of a limited resource: any owner may take free units, except for a reserve kept for owners with few."""
+"""Fair sharing of a limited resource.
+
+Any owner may take free units, but the last units form a reserve for owners that hold only a few.
+"""
 
 from __future__ import annotations
 

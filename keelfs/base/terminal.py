@@ -34,7 +34,7 @@ def table_width() -> int:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table. The cells of a row that do not fit the terminal follow below it, each with its heading."""
+    """Print a table. If a row is too wide for the terminal, its remaining cells go on extra lines, as "heading: cell"."""
     headings, *cells = zip(*map(_padded, zip_longest(columns, *rows, fillvalue="")), strict=True)
     if out.is_terminal:
         width = out.width
@@ -58,7 +58,10 @@ def _fitting(cells: Sequence[str], width: int) -> int:
 
 
 def _folded(headings: Sequence[str], row: Sequence[str], count: int, width: int) -> list[str]:
-    """Lay out a row with `count` cells in their columns. Only a cell that is longer than a line is wrapped, at its spaces."""
+    """Return the lines of a row: the first `count` cells in their columns, and the other cells on indented lines below.
+
+    A cell is wrapped, at its spaces, only if it is longer than a whole line.
+    """
     overflow: list[str] = []
     for heading, cell in zip(headings[count:], row[count:], strict=True):
         if not cell.strip():

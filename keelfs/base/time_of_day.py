@@ -11,7 +11,7 @@ JUMP_NS: Final = 10_000_000_000
 def following(last_ns: int, read_ns: int) -> int:
     """Return the next timestamp after `last_ns`, given the clock reading `read_ns`.
 
-    Timestamps increase, so that changes keep their order, unless the clock has jumped back. Ignoring such a jump would keep
-    timestamps wrong long after the clock was corrected.
+    Timestamps normally increase, so that changes keep their order. But if the clock has jumped back by more than JUMP_NS, the
+    timestamps jump back too. Otherwise they would stay wrong long after the clock was corrected.
     """
     return last_ns + 1 if 0 <= last_ns - read_ns <= JUMP_NS else read_ns

@@ -1,4 +1,4 @@
-"""Reads the ID maps of user namespaces (user_namespaces(7)), and finds the user behind a rootless one."""
+"""Reads the ID maps of user namespaces (user_namespaces(7)), and finds the real user of a rootless namespace."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def has_host_ids() -> bool:
 def outer_user() -> tuple[int, int] | None:
     """Return this process's uid and gid outside its rootless namespace, or None if it is not in one.
 
-    A rootless namespace, as from `unshare -Ur`, maps this process's ID individually to a plain user. A namespace that maps it
-    as part of a range, such as a pod's, is treated as a machine with its own users.
+    A namespace counts as rootless if it maps this process's uid to a plain user with a range of size 1, as `unshare -Ur` does.
+    A namespace with a larger range, such as a pod's, is treated as a machine with its own users.
     """
     uid, gid = _outer_id("uid_map", os.geteuid()), _outer_id("gid_map", os.getegid())
     return (uid, gid) if uid and gid is not None else None

@@ -1,8 +1,8 @@
 """Threads that make blocking calls for an event loop.
 
 The data path uses them instead of a ThreadPoolExecutor for two reasons. First, a thread that hangs on a disk does not keep the
-process from exiting. Second, wakeups release the GIL. Python's queues and `call_soon_threadsafe` hold it during that system
-call, which is the most expensive part of a call.
+process from exiting. Second, the GIL is released during the system call that wakes another thread, which is the most expensive
+part of a call. Python's queues and `call_soon_threadsafe` hold the GIL during that system call.
 """
 
 from __future__ import annotations
@@ -88,9 +88,9 @@ class Workers:
             return False
 
     def _grow(self) -> bool:
-        """Try to add a thread, and return whether the pool has any.
+        """Try to start another thread, and return whether the pool now has at least one.
 
-        Starting one fails at the process's thread limit, and during exit in early releases of Python 3.12.
+        Starting a thread fails at the process's thread limit, and during exit in early releases of Python 3.12.
         """
         thread = _Worker(target=self._work, name=self._name, daemon=True)
         with contextlib.suppress(RuntimeError):
@@ -123,7 +123,7 @@ class _Outcomes:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._ready: deque[tuple[asyncio.Future[Any], object, Exception | None]] = deque()
-        self._loop = loop  # keeps its id from being reused
+        self._loop = loop  # keeps `id(loop)`, the key in `_outcomes`, from being reused
         self._is_signalled = False
         self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         weakref.finalize(self, os.close, self._fd).atexit = False

@@ -4,8 +4,8 @@
         |
         +-> DataPath -> ObjectStore
 
-Call the public functions in the order of their definition. `stack` shuts the parts down in reverse order. All functions raise
-ClientError.
+Call the public functions in the order in which they are defined here. They register their cleanup on the exit stack `stack`,
+which shuts the parts down in reverse order. All functions can raise ClientError.
 """
 
 from __future__ import annotations
@@ -69,7 +69,8 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
 
-#: Consistency levels of reads at a mirror (docs/concepts/mirrors.md). At other clusters, all three behave the same.
+#: Consistency levels of reads at a mirror (docs/concepts/mirrors.md). If the cluster is not a mirror, all three behave the
+#: same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
 _NODES_MAX: Final = 16
 
@@ -85,24 +86,28 @@ class ClientConfig:
     store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # load what programs will probably read next
     consistency: str = "session"
-    node: str = AUTO  # see Placement.preference
+    node: str = AUTO  # the preferred metadata node: AUTO, LEADER or an address
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
-    keys: KeySource | None = None  # of an encrypted volume
+    keys: KeySource | None = None  # where to get the volume key, if the volume is encrypted
     takes_commands: bool = False  # whether plain users can run commands through this mount (commands/)
     mounted: MountedTree = field(default_factory=MountedTree, compare=False)  # the state that those commands need
-    shares: Transfers | None = None  # for an attached volume: the Transfers whose limits it shares
+    # A volume that is attached at a junction shares the memory and rate limits of these Transfers.
+    shares: Transfers | None = None
 
     @property
     def cache_owner(self) -> str:
-        """The name that identifies this client to a cache directory, so that it may lower a limit that it set earlier.
+        """The name under which this client sets the size limit of a cache directory.
 
-        It is empty for programs that use the Python API.
+        A client may lower a limit that was set under the same name. The name is empty for programs that use the Python API.
         """
         return ""
 
     def has_cache(self, settings: VolumeSettings) -> bool:
-        """Whether the client uses a disk cache. A file:// store is on a disk already, so it is cached only for a group."""
+        """Return whether the client uses a disk cache.
+
+        A file:// store is already on a disk, so its blocks are cached only if the client is in a cache group.
+        """
         return bool(self.cache.limit_bytes) and (
             self.group is not None or not is_local(settings.mirror_store or settings.store_url)
         )
@@ -160,7 +165,10 @@ async def start_data_path(
 def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, set_aside: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """Start setting files aside if the volume refuses their changes. For an attached volume, `top` is its URL."""
+    """Start setting files aside if the volume refuses their changes.
+
+    For a volume that is attached at a junction, pass the volume's URL as `top`.
+    """
     aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, set_aside, top or set_aside.top)
     files.reopening.aside_files = aside_files
     if isinstance(meta.router, Router):
@@ -169,7 +177,7 @@ def enable_set_aside(
 
 
 def log_archived_paths(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str) -> None:
-    """Make log messages about archived files show their paths, below `top`, the volume's mountpoint or URL."""
+    """Make log messages about archived files show their paths. Paths begin with `top`, the volume's mountpoint or URL."""
     data.transfers.archived_reads.paths = InodePaths(top, meta.root, files.cache.dirs)
 
 
@@ -199,7 +207,7 @@ async def start_background(
     read_only: bool,
     wrapper: Operations | None = None,
 ) -> None:
-    """Start the background work: prefetching, user commands, watching the store's owner, and deleting unused objects.
+    """Start the background work: prefetching, user commands, checking who owns the store, and deleting unused objects.
 
     If callers use `files` through a wrapper, pass that as `wrapper`.
     """
@@ -233,10 +241,10 @@ def cross_junctions(
     log: TreeLog | None = None,
     adapt: Callable[[MetaClient], Awaitable[Callable[[FileSystem], Operations]]] | None = None,
 ) -> Junctions:
-    """Join the top volume and its attached volumes into one tree. They inherit its options, but not its cache group.
+    """Join the volume `top` and the volumes that are attached at junctions into one tree.
 
-    If `refusal` is set, crossing a junction fails with that message. `adapt` checks an attached volume, and returns a function
-    that wraps its file system.
+    The attached volumes inherit the options of `top`, but not its cache group. If `refusal` is set, crossing a junction fails
+    with that message. `adapt` checks an attached volume, and returns a function that wraps that volume's file system.
     """
     nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # the nodes of the Raft groups reached so far
     tree_log = log or TreeLog()
@@ -258,7 +266,8 @@ def cross_junctions(
                 own_config, meta, own_stack, "", read_only=only_reads, is_proven=own_log.is_proven, write_log=own_log.write_log
             )
             options = replace(top.files.options, atime=NOATIME) if only_reads else top.files.options
-            # Only without a kernel can ACLs follow each volume's setting. A kernel enforces them in all volumes or in none.
+            # A kernel enforces ACLs in all volumes of a mount or in none. So only a client without a kernel, which passes no
+            # `adapt`, can follow each volume's own setting.
             if adapt is None:
                 options = replace(options, acl=meta.settings.acl)
             files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
@@ -296,7 +305,10 @@ class ForeignObjects(ClientError):
 
 
 async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> VolumeStore:
-    """Open and check the volume's store. With presigned URLs, only probe it, because the server checks the ownership."""
+    """Open the volume's store, and check that it works and that `writer`, if given, owns the objects.
+
+    With presigned URLs, the ownership check is left to the server.
+    """
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
         return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
@@ -324,7 +336,8 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
             if not error.transient or settings.mirror_store:
                 raise
             raise ObjectStoreError(f"{str(error).rstrip('.')}. {_ADDRESS_ADVICE}", transient=True) from error
-        # Mounts of a mirror with its own store skip this check, because the source's store may be unreachable.
+        # If the volume is a mirror that has its own store, skip the ownership check, because the source cluster's store may be
+        # unreachable.
         if writer is not None and not settings.mirror_store:
             try:
                 ownership.require(store, prefix, writer)
@@ -406,11 +419,17 @@ async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextli
 
 
 async def group_seed(cache: BlockCache | None, place: str) -> int:
-    """Return the group member's seed (`seed_of`) from its first cache disk, or a random seed if that is unavailable."""
+    """Return the seed that determines which blocks this member of a cache group owns.
+
+    The seed comes from the first cache disk (`seed_of`). If that disk is unavailable, the seed is random.
+    """
     seed = None if cache is None else await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
     return seed or secrets.randbits(64)
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
-    """Return a cache key unique to this volume. Its number is not enough: a new cluster on the same store reuses numbers."""
+    """Return a cache key that is unique to this volume.
+
+    The volume ID alone is not enough, because a new cluster on the same store reuses these IDs.
+    """
     return f"{settings.store_url}#{settings.uuid or volume_id}"

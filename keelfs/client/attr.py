@@ -1,7 +1,7 @@
 """An inode's attributes in the client: kept in the wire layout and decoded only when needed.
 
-`raw` has the layout of protos/attr_layout.py. The client passes most attributes on to the kernel, which takes the first 88
-bytes unchanged, and needs a field or two of them itself. So functions read and replace single fields. Values are immutable.
+`Attr.raw` has the layout of protos/attr_layout.py. The client mostly just passes the first 88 bytes on to the kernel, and needs
+only a field or two itself. So the functions here read and replace single fields. An Attr is immutable.
 """
 
 from __future__ import annotations
@@ -176,7 +176,10 @@ def shown_at(root: Attr, junction: Attr) -> Attr:
 
 
 def as_junction(attr: Attr, permissions: int = 0o7777) -> Attr:
-    """Return `attr`, flagged as a placeholder for an attached volume's root, with its mode masked by `permissions`."""
+    """Return a copy of `attr` that is flagged as a junction, a placeholder for the root of another volume.
+
+    The copy keeps only the permission bits that are in `permissions`.
+    """
     raw = bytearray(attr.raw)
     _U32.pack_into(raw, _MODE, mode_of(attr) & (~0o7777 | permissions))
     _U32.pack_into(raw, _INODE_FLAGS, attr.inode_flags | JUNCTION)
@@ -219,8 +222,8 @@ def without_privilege(mode: int) -> int:
 def with_local_writes(attr: Attr, size: int, mtime_ns: int, changed_ns: int, kill_priv: bool, written: int) -> Attr:
     """Return a file's attributes including this mount's uncommitted writes, the last of which was at `changed_ns`.
 
-    st_blocks is an estimate, too high by at most `written` bytes. It is never 0, because programs take a file with a size but
-    no blocks for one large hole.
+    st_blocks is an estimate, too high by at most `written` bytes. It is never 0, because programs would then assume that the
+    whole file is a hole.
     """
     raw = bytearray(attr.raw)
     committed_size = size_of(attr)

@@ -44,7 +44,7 @@ class CacheConfig:
 
 
 async def serve(config: CacheConfig, ready: Callable[[], None]) -> None:
-    """Serve the group until SIGTERM or SIGINT. Calls `ready` once it is a member. Raises ClientError."""
+    """Serve the cache group until SIGTERM or SIGINT. Calls `ready` once this process has joined. Raises ClientError."""
     async with contextlib.AsyncExitStack() as stack:
         group = await join(config, stack)
         stop = asyncio.Event()

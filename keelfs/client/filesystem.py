@@ -63,7 +63,7 @@ class FileSystemOptions:
     entries_max: int = ENTRIES_MAX
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
-    prefetch: bool = True  # of listings and first chunks (files/listings.py)
+    prefetch: bool = True  # prefetch listings and the maps of files' first chunks (files/listings.py)
     direct_read_bytes: int = 0  # read-only handles of files at least this large bypass the page cache; 0 = never
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
     diratime: bool = True  # listings count as reads
@@ -138,10 +138,11 @@ class FileSystem:
         self._update_caching_mode()
 
     def _needs_lease(self) -> bool:
-        """Return whether the lease must stay renewed, because programs may see cached data without waiting for a renewal.
+        """Return whether the shared lease must be renewed continuously, instead of on demand.
 
-        Only requests from the kernel can wait for `check_lease`. A client without a kernel cannot. With long cache lifetimes,
-        open files or open directories, the kernel also serves cached data without sending any request.
+        Renewal on demand works only if every access is a request from the kernel, which can wait for `check_lease`. That is not
+        the case in a client without a kernel. Nor is it with long cache lifetimes, open files or open directories, where the
+        kernel serves cached data without sending any request.
         """
         cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s)
         return cache.kernel is None or ttl_s > CACHED_S or bool(cache.files or cache.handles.dirs)
@@ -225,7 +226,7 @@ class FileSystem:
         await self.cache.settled()
         try:
             await self._settle(self.root)
-        except FsError:  # logged when it happened
+        except FsError:  # the failure has already been logged
             self.has_lost = True
         self._kept_pages.stop()
 

@@ -1,4 +1,4 @@
-"""Makes a mount in a rootless namespace (base/user_namespace.py) act as the user outside it.
+"""Makes a mount in a rootless namespace (base/user_namespace.py) act with the IDs that its user has outside the namespace.
 
 The kernel identifies callers and owners by their IDs inside the namespace, where the user is usually root. It refuses to change
 or remove a file whose owner or group is not mapped there. So the mount presents every file as owned by the user, and leaves
@@ -54,7 +54,8 @@ class OneUserCalls(OperationsWrapper):
     def _to_outside(self, argument: Any) -> Any:
         if isinstance(argument, Caller):
             return argument._replace(uid=self._outside[0], gid=self._outside[1])
-        # As root, tar and cp chown files to the owner that they see, which must not change the real owner.
+        # When tar and cp run as root, they chown files to the owner that they see. Ignore such a chown, or it would change the
+        # real owner.
         if isinstance(argument, AttrChanges):
             unchanged_bits = FATTR_UID * (argument.uid == self._inside[0]) | FATTR_GID * (argument.gid == self._inside[1])
             return argument._replace(valid=argument.valid & ~unchanged_bits)

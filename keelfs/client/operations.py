@@ -46,8 +46,8 @@ FATTR_CTIME: Final = 1 << 10
 FATTR_KILL_SUIDGID: Final = 1 << 11
 
 
-#: The uid and gid of a caller that a mount with the option `idmap` cannot identify. No file has them.
-#: statfs and the statistics pass this number on as "no user": it equals accounts.DEFAULT_ID and user_loads.UNKNOWN_UID.
+#: The uid and gid of an unidentified caller on a mount with the option `idmap`. No file is owned by this ID. statfs and the
+#: statistics pass it on as "no user": it equals accounts.DEFAULT_ID and user_loads.UNKNOWN_UID.
 UNKNOWN_ID: Final = 0xFFFFFFFF
 
 
@@ -60,7 +60,10 @@ class IdMap(NamedTuple):
 
 
 class Caller(NamedTuple):
-    """The process that made a request. `enforce` is set if the kernel has not checked its permissions (squash.py)."""
+    """The process that made a request.
+
+    `enforce` is set if the server must check the caller's permissions, because the kernel has not (squash.py).
+    """
 
     uid: int
     gid: int
@@ -136,13 +139,13 @@ class KernelCache(Protocol):
         """
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """Drop a name that has changed, which detaches the mounts on it, and drop the directory's cached listing."""
+        """Drop a changed name and its directory's cached listing. The kernel detaches anything that is mounted on the name."""
 
     def expire_directory(self, ino: int) -> None:
         """Make the kernel revalidate a directory's names at their next use, and drop its listing. No mounts are detached."""
 
     def note_remote_change(self, ino: int) -> None:
-        """Record that another mount has changed an inode. For a while, new replies about names in it get a TTL of 0."""
+        """Record that another mount has changed an inode. For a while, replies about that inode's entries get a TTL of 0."""
 
     def caches_names(self, ino: int) -> bool:
         """Whether the kernel may use a name in this directory without a lookup."""
@@ -248,7 +251,10 @@ class ListingOperations(Protocol):
 
 
 class Operations(Protocol):
-    """The calls that a driver makes on a file system. Every `-> A | Awaitable[A]` is an Answer."""
+    """The calls that a driver makes on a file system.
+
+    A method of the type `A | Awaitable[A]` returns its result directly if it can, and an awaitable if it must wait.
+    """
 
     root: int
     acl: bool  # the driver must make the kernel enforce POSIX ACLs

@@ -1,13 +1,15 @@
-"""Serves a mount whose root is in a snapshot, so that a cached file costs no request (docs/reference/training.md).
+"""Serves a mount whose root is in a snapshot. Reading a cached file there needs no request (docs/reference/training.md).
 
 A snapshot is immutable. So the kernel caches all replies indefinitely, and the mount keeps its own caches when it loses its
 connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads arrive
 without a handle, and no close follows. The service need not track open files, because it refuses to delete a mounted snapshot.
 
-The caches are dropped only when the mount loses its access, or its grant changes. Even then, a program whose working directory
-was evicted from the mount's own cache can still read what the kernel has cached below it. A snapshot can be deleted while the
-session is dormant, or at a mirror's source. The next attach then fails permanently (session/connector.py), so the caches never
-mix with those of a later snapshot that has the same inode numbers.
+The caches are dropped only when the mount loses its access, or its grant changes. The mount then invalidates only the inodes
+that it still has in its own cache. If a program's working directory is not among them, the program can still read what the
+kernel has cached below that directory.
+
+A mounted snapshot can still be deleted while the session is dormant, or at the source of a mirror. The mount's next attach then
+fails permanently (session/connector.py). So the caches are never used for a later snapshot that has the same inode numbers.
 """
 
 from __future__ import annotations
@@ -97,7 +99,10 @@ class SnapshotCalls(OperationsWrapper):
         meta.events.notification.subscribe(self._notified)
 
     def attach_kernel(self, cache: KernelCache) -> None:
-        """Withhold the kernel's cache from the file system, which therefore invalidates nothing, even after a takeover."""
+        """Keep the kernel's cache here, instead of passing it on to the wrapped file system.
+
+        That file system therefore never invalidates anything in the kernel, even after a takeover.
+        """
         self._kernel = cache
 
     def _unneeded(self, *_: object) -> NoReturn:
@@ -144,7 +149,11 @@ class SnapshotCalls(OperationsWrapper):
         return self._note_use_if_empty(await result_of(self._files.names.lookup(parent, name, caller)))
 
     async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
-        """List a directory. Each reader gets its own handle, which holds its window of a directory too large to cache."""
+        """List a directory.
+
+        Each reader gets its own internal handle. If the directory is too large to cache, that handle holds the reader's current
+        pages of entries.
+        """
         listings = self._files.listings
         fh = self._handle_at(ino, cookie)
         items: Sequence[DirItem] = ()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from keelfs.client.snapshots import Snapshots
 
 #: The attributes that reveal a change. Every change sets the ctime, whereas reads and compaction do not. Inode versions cannot
-#: be compared, because a leaseholder assigns its own.
+#: be compared, because a leaseholder assigns its own version numbers.
 _compared: Final = attrgetter(
     "ctime_s", "ctime_nsec", "mtime_s", "mtime_nsec", "size", "mode", "nlink", "uid", "gid", "rdev", "inode_flags"
 )
@@ -74,7 +74,7 @@ def _is_same_tree(before: AttrFields | None, after: AttrFields | None, changed: 
 
 
 async def _changed_directories(client: Snapshots, snapshots: list[pb.SnapshotInfo]) -> set[int]:
-    """Return the live inode numbers of the older snapshot's directories in or below which something may have changed."""
+    """Return the directories whose subtrees may have changed since the older snapshot, as inode numbers of the live tree."""
     older, *newer = sorted(snapshots, key=lambda snapshot: snapshot.number)
     inodes, page = set[int](), pb.Response()
     while not page.eof:

@@ -199,10 +199,12 @@ class _Tree(NamedTuple):
         return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *acls)
 
     async def own_protection(self, directory: Attr) -> list[Loss]:
+        """Return the protective settings, such as a quota, that removing and recreating the directory would lose."""
         return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
 
     async def _value(self, attr: Attr, name: bytes) -> bytes:
-        with ignoring(errno.ENODATA, errno.EOPNOTSUPP, errno.EACCES):  # an ACL can always be read
+        # EACCES cannot hide an ACL, because every user may read ACLs.
+        with ignoring(errno.ENODATA, errno.EOPNOTSUPP, errno.EACCES):
             return (await self.meta.read(pb.Request(getxattr=pb.GetXattr(ino=attr.ino, name=name, cred=self.cred)))).data
         return b""
 
@@ -232,8 +234,9 @@ class _Walk:
         self._tree, self._snapshots = tree, snapshots
         self._change, self._cred = tree.meta.change, tree.cred
         self._steps: list[_Step] = []
-        self._links: dict[int, int] = {}  # files of the snapshot with several names -> their clones
-        # Maps a directory of the snapshot to the old permissions of its ancestors that no longer protect it.
+        self._links: dict[int, int] = {}  # a hard-linked file in the snapshot -> its clone
+        # The *barriers* of each directory in the snapshot: the permissions of ancestors that restricted access to the directory
+        # in the snapshot, but no longer do in the live tree.
         self._barriers: dict[int, list[Permissions]] = {}
         self._undo_slot = 0
         self.undo = ""
@@ -265,7 +268,8 @@ class _Walk:
                     ancestors.clear()  # the new directory protects everything below it
                     mkdir = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
                     live = parse((await self._change(pb.Request(mkdir=mkdir))).attr)
-                    # The servers protect a clone according to the permissions that its directories have at that moment.
+                    # Set the permissions before cloning into this directory. The servers restrict a clone's permissions
+                    # according to those that its ancestors have at the time of the clone.
                     confined = await self._confined(old)
                     current = await tree.permissions(live)
                     target = self._settable(confined, current)
@@ -282,7 +286,7 @@ class _Walk:
             self._plan(chain[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
 
     async def _find_barriers(self, directory: Attr, ancestors: list[tuple[Attr, Attr]]) -> None:
-        """Record which old permissions of its ancestors no longer protect a directory of the snapshot.
+        """Record the directory's barriers: the ancestors' permissions that protected it in the snapshot, but no longer do.
 
         `ancestors` has a pair of attributes for each ancestor: those in the snapshot, and the live ones.
         """
@@ -305,7 +309,7 @@ class _Walk:
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
     async def _restrict_access(self, old: Attr, ino: int, path: bytes) -> None:
-        """Make a directory private until its files are restored, if it now admits more users than in the snapshot."""
+        """Make a directory private while its files are restored, if more users can access it now than in the snapshot."""
         original, current = await self._confined(old), await self._tree.permissions(await self._tree.getattr(ino))
         if self._cred.uid not in (0, current.uid):
             return
@@ -315,7 +319,10 @@ class _Walk:
             await self._make_private(ino, current, self._settable(original, current))
 
     async def _confined(self, old: Attr) -> Permissions:
-        """Return a directory's old permissions, narrowed if an ancestor that is not restored has become more permissive."""
+        """Return the permissions that a directory had in the snapshot.
+
+        They are narrowed if an ancestor outside the restored tree has since become more permissive.
+        """
         return (await self._tree.permissions(old)).copied_by(self._cred.uid, self._barriers.get(old.ino, ()))
 
     def _note_reopened(self, original: Permissions, current: Permissions, path: bytes) -> None:
@@ -337,7 +344,9 @@ class _Walk:
         await self._change(pb.Request(setattr=change))
 
     async def _set_permissions(self, ino: int, current: Permissions, target: Permissions) -> None:
-        if target._replace(mode=current.mode) != current:  # a mixture of both could admit more users than either
+        # The change takes several requests. Make the directory private first, because a mixture of old and new permissions
+        # could admit more users than either.
+        if target._replace(mode=current.mode) != current:
             await self._make_private(ino, current, target)
         for name, before, value in (
             (acl.DEFAULT, current.default, target.default),
@@ -382,14 +391,14 @@ class _Walk:
 
     async def _replace(self, old: Attr, live: Attr, parent: int, name: bytes, path: bytes) -> None:
         """Replace a file atomically by its old version, so that programs always find one version or the other."""
-        # Every run uses the same name, so it removes a clone that a crashed run has left behind.
+        # The temporary name is deterministic, so the next restore finds and removes a clone that a crash has left behind.
         staged = STAGED + b"%x" % _live_ino(old)
         with self._error_context(path):
             await self._ensure_undo_snapshot()
             if await self._tree.lookup(parent, staged) is not None:
                 await self._require_saved(parent, staged)
                 await self._tree.unlink(parent, staged)
-            with ignoring(errno.ENOENT):  # another program has removed it
+            with ignoring(errno.ENOENT):  # another program may have removed the live file
                 self._note_reopened(await self._tree.permissions(old), await self._tree.permissions(live), path)
             await self._copy(old, parent, staged, path)
             try:

@@ -1,4 +1,4 @@
-"""Manages the snapshots of a directory and its schedule over a session, for the commands and the Python API."""
+"""Manages a directory's snapshots and snapshot schedule over a session, for the commands and the Python API."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ class SnapshotDetails:
     - `kept_bytes` and `kept_inodes` count the old versions that are charged to it.
     - `frees` is the number of bytes that deleting it would free. If `frees_more` is set, this is only a lower bound.
     - `period` is the period of the schedule that created it.
-    - `former_path` is its directory's path from the volume's root. It is empty unless that directory has since been removed or
-      moved, or is a subdirectory in a recursive listing.
+    - `former_path` is the path that the snapshot's directory had, from the volume's root. It is set only if that directory has
+      since been removed or moved, or is a subdirectory in a recursive listing.
     """
 
     name: str
@@ -139,9 +139,10 @@ class Snapshots:
         return (await self.find(name)).number
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
-        """Return the directory's snapshot with this name, or else the newest such snapshot of a directory that had its path.
+        """Return the directory's snapshot with this name.
 
-        Raises EPERM if the snapshot belongs to a backup, because the servers only list those.
+        If there is none, return the newest snapshot of that name whose directory used to be at the same path. Raises EPERM if
+        the snapshot belongs to a backup, because such snapshots can only be listed.
         """
         if (info := await self._named(name)).backup:
             advice = "an administrator gets its files with `keelfs backup restore`, and deletes it with `keelfs backup delete`"

@@ -74,7 +74,8 @@ class SquashedCalls(OperationsWrapper):
         self._maps = squash.maps
         self._anon = squash.anon
         self._mapped_handles: set[int] = set()  # handles that a mapped caller opened
-        for name in WITH_CALLER - vars(SquashedCalls).keys():  # for these, replacing the caller is enough
+        # Calls that this class does not override only need their caller replaced.
+        for name in WITH_CALLER - vars(SquashedCalls).keys():
             setattr(self, name, self._for_mapped(member(files, name)))
 
     def _map(self, caller: Caller) -> Caller:
@@ -152,7 +153,8 @@ class SquashedCalls(OperationsWrapper):
             return await self._files.attributes.setattr(ino, changes, fh, caller)
         if not changes.valid & FATTR_SIZE:
             return await self._files.attributes.setattr(ino, changes, fh, self._anon)
-        if fh is None:  # check now, before the client drops data beyond the new end
+        # Check the permission of a truncate(2) now, before the client drops dirty data beyond the new end.
+        if fh is None:
             await self._require(ino, os.W_OK)
         unchecked = self._anon._replace(enforce=False)
         return await self._files.attributes.setattr(

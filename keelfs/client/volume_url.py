@@ -3,7 +3,8 @@
 Rules
  - All addresses are metadata nodes of one cluster. The default port is 7420. IPv6 addresses are in brackets.
  - The subdirectory is a path of bytes below the volume's root. Special characters are %-escaped, as in any URL.
- - `volume@NAME` is short for `volume/.snapshots/NAME`. So is `directory@NAME`, unless that name exists; the server decides.
+ - `volume@NAME` is short for `volume/.snapshots/NAME`. `directory@NAME` works the same way, unless the server finds an entry
+   with that literal name.
  - A URL never contains credentials, because URLs appear in process lists and logs.
  - `str()` returns the canonical form; parsing it gives an equal value.
 """
@@ -54,7 +55,7 @@ class Address:
             return False
 
     def as_reported_by(self, node: Address) -> Address:
-        """Return this address, which `node` has reported, with a wildcard host replaced by the host of `node`.
+        """Return this address, with a wildcard host replaced by the host of `node`, the server that reported the address.
 
         A single server that listens on all addresses of its machine does not know which one its clients use.
         """
@@ -100,7 +101,7 @@ class VolumeUrl:
 
 
 class BelowJunction(ClientError):
-    """A path ends at or crosses a junction. `description` comes from the server, in the format of End.junction."""
+    """Raised if a path ends at or crosses a junction. The server sends `description`, in the format of End.junction."""
 
     def __init__(self, message: str, description: str) -> None:
         super().__init__(message, errno=errno.EXDEV)

@@ -26,7 +26,8 @@ def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | No
     if not (user := own_user()[0]):
         return ROOT_CACHE_DIR
     for name in filter(None, (*shared, os.environ.get("TMPDIR"))):
-        with contextlib.suppress(ClientError, OSError):  # it is read-only, or another user has taken the name
+        # Try the next directory if this one is read-only, or another user has taken the name.
+        with contextlib.suppress(ClientError, OSError):
             parent = Path(os.path.realpath(name))
             mount = mount_holding(parent)
             if mount is not None and mount.fstype in _LOCAL_DISKS:

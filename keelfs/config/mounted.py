@@ -1,7 +1,8 @@
 """The record of a running mount: a small JSON file in the runtime directory, beside the mount's log and socket.
 
-It names the mount's process, so that `umount` can wait for the last upload, and its credential files, for commands that get a
-path on the mount. The record is only a hint, and is verified against the kernel's mount table and the process list.
+The record names the mount's process, so that `umount` can wait for the last upload. It also names the mount's credential files,
+so that a command that is given a path on the mount can use them. The record is only a hint, and is verified against the
+kernel's mount table and the process list.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
 
 
 def _digest(mountpoint: Path) -> str:
-    """Return a short hash of the mountpoint and any rootless namespace. Jobs in different namespaces may mount on one path."""
+    """Return a short hash that identifies a mountpoint.
+
+    In a rootless namespace the hash includes the namespace, because jobs in different namespaces may mount on the same path.
+    """
     namespace = b"" if outer_user() is None else os.readlink(b"/proc/self/ns/user")
     return hashlib.blake2b(namespace + os.fsencode(mountpoint), digest_size=8).hexdigest()
 
@@ -100,14 +104,16 @@ class MountRecord:
             record["pid_namespace"] = os.readlink("/proc/self/ns/pid")
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
-            if access.note is not None:  # a command may have another home directory
+            # Record where the mount saves its cluster's addresses, because a command with another home directory could not find
+            # that file.
+            if access.note is not None:
                 record["note"] = str(access.note.path)
             if state_dir is not None:
                 record["state_dir"] = os.path.abspath(state_dir)
             self._path.write_text(json.dumps(record | {"credentials": credentials, "writes": writes}))
 
     def writes(self) -> bool:
-        """Whether the mount's process was started for writing."""
+        """Whether the mount was started read-write."""
         return bool(self._read().get("writes"))
 
     def cache_dirs(self) -> dict[Path, float]:

@@ -2,13 +2,13 @@
 
 Without TLS, every local user could act as root.
 
-Each user has one certificate authority, `~/.config/keelfs/certs`, for all of these servers. For each server address a note
-names the client certificate, so that the user's commands connect without configuration:
+Each user has one certificate authority, `~/.config/keelfs/certs`, for all of these servers. For each server address, a small
+JSON file called a *note* names the client certificate, so that the user's commands connect without configuration:
 
     ~/.config/keelfs/servers/127.0.0.1:7420    {"tls_ca": ..., "tls_cert": ..., "tls_key": ...}
 
-Notes contain file names and no secrets. Writing a note checks some others, and removes those whose files are gone. A lock
-serializes servers that start at the same time.
+Notes contain file names and no secrets. Whenever a note is written, a random sample of the existing notes is checked, and the
+stale ones are removed. A lock serializes servers that start at the same time.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ def of_node(name: str, cluster: Iterable[str] = ()) -> TlsFiles:
     from keelfs.tls.certificates import CertificateError, extend_if_due, make_missing
     from keelfs.tls.contexts import TlsFiles
 
-    # A cluster of `keelfs up` has an authority of its own, and trusts no other.
+    # A cluster started by `keelfs up` trusts only its own certificate authority, so a node that connects to it needs a
+    # certificate from that authority.
     cluster_files = remembered(cluster)
     directory = (
         cluster_files.ca.parent
@@ -134,7 +135,7 @@ def forget(addresses: Iterable[str], *, but: str = "") -> None:
 
 def remembered(addresses: Iterable[str]) -> ClientTlsFiles | None:
     """Return the credentials for the first of these servers that has a note, or None."""
-    # The server's certificate is valid for both names.
+    # For localhost, also try the note of 127.0.0.1: the server's certificate is valid for both names.
     names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
     notes = (_read(_home() / "servers" / name) for name in names)
     return next((note.files for note in notes if note is not None), None)

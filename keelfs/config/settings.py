@@ -42,7 +42,7 @@ def config_file() -> Path | None:
     if explicit_path:
         return Path(explicit_path)
     for candidate in (user_home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
-        if os.path.isfile(candidate):  # also False if the home is another user's
+        if os.path.isfile(candidate):  # also False if the home directory is inaccessible
             return candidate
     return None
 
@@ -70,7 +70,7 @@ class Settings:
     prefer_node: str = "auto"  # or "leader", or the address of a node
     squash: str = "none"
     driver: str = "kernel"
-    takeover: bool = False  # mounts have a holder
+    takeover: bool = False  # give each mount a holder, so that it can be taken over
     default_durability: str = "async"  # of new volumes
     tls_ca: str = ""  # PEM files of the cluster's CA and this client's certificate and key; without them, TLS is off
     tls_cert: str = ""
@@ -78,7 +78,8 @@ class Settings:
     insecure: bool = False  # allow unencrypted connections to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
-    key_command: str | None = None  # prints that key; for both settings, None means no key, and "" is an error
+    # A command that prints the key. For `key_file` and `key_command`, None means no key, and "" is an error.
+    key_command: str | None = None
     recovery_dir: str = ""  # holds the recovery keys of backups; by default ~/.config/keelfs/recovery
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"

@@ -4,8 +4,9 @@ A KeelFS mount has its URL as its source in /proc/self/mountinfo, so a path reso
 
 Symbolic links stored in a volume are not followed, because a tenant could redirect an administrator's command to another
 tenant's files. The servers do not follow them either, so a link that is swapped in after a check here makes the command fail.
-The exception is a plain user without credentials, who follows links to directories like any other program, because the mount
-gives them no additional rights.
+
+The exception is a plain user without credentials. That user's commands follow links to directories, as any other program does,
+because they run through the mount and get no additional rights.
 """
 
 from __future__ import annotations
@@ -65,10 +66,10 @@ class MountTableEntry(NamedTuple):
         return self._replace(mountpoint=junction, source=str(url), root=Path("/"), junction=place)
 
     def narrowed(self, path: Path) -> MountTableEntry:
-        """Return an entry as for a bind mount of the first directory along `path` that has no other mount below it.
+        """Return an entry that describes a subdirectory of this mount as if it were a bind mount.
 
-        If there is none, use the deepest directory. `path` must come from `located`. This is needed because a mount refuses
-        commands on a directory that other mounts partly hide.
+        A mount refuses commands on a directory that other mounts partly hide. So this picks the first directory along `path`
+        that has no other mount below it, or else the deepest directory. `path` must come from `located`.
         """
         current = self.mountpoint
         mountpoints = [mount.path for mount in mounts()]
@@ -92,8 +93,9 @@ class MountTableEntry(NamedTuple):
 def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
     """Return all KeelFS mounts visible to this process, in mount order.
 
-    A mount that another program such as Apptainer has created has the bare type `fuse`, and no URL in the kernel's table. It is
-    included only if it contains the absolute path `near`, because it must be asked for its URL, and any FUSE mount may hang.
+    A mount that another program such as Apptainer has created has the bare type `fuse`, and no URL in the kernel's table.
+    Finding the URL takes a request to the mount, and any FUSE mount may hang. So such a mount is included only if it contains
+    the absolute path `near`.
     """
     entries = []
     for mount in mounts(type_prefix="fuse"):
@@ -119,10 +121,13 @@ def mount_of(path: Path) -> MountTableEntry | None:
 
 
 def _current_source(mount: MountTableEntry, table: list[MountTableEntry]) -> str:
-    """Return the mount's URL with the addresses that the mount last recorded. It is not queried, because it may hang."""
-    with contextlib.suppress(ClientError):  # an invalid URL, a damaged note, or no runtime directory
+    """Return the mount's URL with the server addresses that the mount last saved to disk.
+
+    The mount itself is not queried, because it may hang.
+    """
+    with contextlib.suppress(ClientError):  # an invalid URL, a damaged address file, or no runtime directory
         url = VolumeUrl.parse(mount.source)
-        for entry in table:  # only the original of a bind mount has a record
+        for entry in table:  # A bind mount has no record of its own, so try all mounts of the same device.
             if entry.device == mount.device and (servers := MountRecord(entry.mountpoint).servers(url)):
                 current = replace(url, addresses=tuple(map(parse_address, servers)))
                 return mount.source if current == url else str(current)
@@ -143,8 +148,9 @@ def names_volume(target: str) -> bool:
 
 
 def settings_for(target: str) -> Settings:
-    """Return the settings for a target. If they lack credentials, use those of this user's mount that contains the target.
+    """Return the settings for a target.
 
+    If the settings have no credentials, and the target is on one of this user's mounts, add the credentials of that mount.
     Raises ClientError if a plain user has no credentials and the mount belongs to another user.
     """
     if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
@@ -171,8 +177,8 @@ def _settings_at(mount: MountTableEntry) -> Settings:
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     """Return whether this process can authenticate to a mount's servers directly.
 
-    It never can in a user namespace, whose IDs mean nothing to them. Set `takes_token` if a token suffices, because the command
-    needs only a session and not the admin port.
+    The result is always False in a user namespace, because the servers cannot interpret its IDs. Set `takes_token` if a token
+    suffices, because the command needs only a session and not the admin port.
     """
     if not has_host_ids() or _is_forbidden(config_file() or ""):
         return False
@@ -182,7 +188,7 @@ def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
         return files.key is not None and not _is_forbidden(files.key)
     with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
-        # The user's own mount runs without credentials, so the servers do not use TLS.
+        # If this user's own mount runs without credentials, the servers do not use TLS, and the command needs none either.
         return MountRecord(mount.mountpoint).pid() is not None
     return False
 
@@ -210,8 +216,8 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 def located(text: str, *, enters_volumes: bool = True) -> Path:
     """Return the absolute path, resolving only the symbolic links that this process may follow.
 
-    Raises ClientError if `..` follows an unresolved link, because the path would not mean what it appears to. For root, for the
-    mount's owner, or without `enters_volumes`, that check is the only access to the mount.
+    Raises ClientError if `..` comes after an unresolved link, because the path would not mean what it appears to. Apart from
+    that check, the mount is not accessed if the caller is root or the mount's owner, or if `enters_volumes` is False.
     """
     if not text:  # an unset variable in a script must not mean the current directory
         raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
@@ -238,7 +244,8 @@ def _is_link_to_follow(path: Path, mount: MountTableEntry | None) -> bool:
         return os.path.islink(path)
     if os.geteuid() in (0, mount.user) or not (os.path.islink(path) and os.path.isdir(path)):
         return False
-    # In a user namespace, `has_credentials` is always false, but commands such as `quota set` still use a certificate.
+    # Follow no links in a user namespace. `has_credentials` is always False there, but commands such as `quota set` still use a
+    # certificate.
     return has_host_ids() and not any(has_credentials(mount, takes_token=takes_token) for takes_token in (False, True))
 
 
@@ -395,11 +402,11 @@ def _server_addresses(server: str) -> tuple[Address, ...]:
 
 
 def model_folders(link: Path, target: Path) -> tuple[Path, ...]:
-    """Return a Hugging Face repository's `snapshots` and `blobs`, if the link points from the first into the second.
+    """Return the `snapshots` and `blobs` directories of a Hugging Face repository, if `link` points from one into the other.
 
-    Otherwise return (). A command on a tree follows such a link out of the tree if both directories have the same owner. Any
-    other link could give a tenant access to another's files. The repository's name is checked too, because two tenants may have
-    the same user ID.
+    Return () for any other link. A command on a tree follows a link from `snapshots` to `blobs` even out of the tree, provided
+    that both directories have the same owner. Following other links could give a tenant access to another tenant's files. The
+    repository's name is checked too, because two tenants may have the same user ID.
     """
     blobs = target.parent
     if blobs.name != "blobs" or not blobs.parent.name.startswith(("models--", "datasets--", "spaces--")):

@@ -26,7 +26,7 @@ DIGEST_BYTES: Final = 16
 #: The digest of an empty store.
 NO_DIGEST: Final = bytes(DIGEST_BYTES)
 
-#: In place of a key: the next string is a deleted key.
+#: Marks a deletion in a list of writes: it takes the place of the key, and the deleted key follows.
 DELETED: Final = b"\0"
 
 _HEAD: Final = struct.Struct(">QI")
@@ -40,7 +40,8 @@ def fold(digest: bytes, index: int, writes: Sequence[bytes]) -> bytes:
 
     This runs for every entry, so it updates the hash only once, whatever the entry's size.
     """
-    lengths = array("I", map(len, writes)).tobytes()  # little-endian, as are LMDB's files and every machine they are made on
+    # This uses the native byte order, which is little-endian on every machine that can use the store's LMDB files.
+    lengths = array("I", map(len, writes)).tobytes()
     hasher = _EMPTY_HASHER.copy()
     hasher.update(b"".join((digest, _HEAD.pack(index, len(writes)), lengths, *writes)))
     return hasher.digest()

@@ -99,20 +99,21 @@ class SetPlace(Op):
     volume="none", sent=None)  # fmt: skip
 class JoinCatalog(Op):
     group: int
-    counters: tuple[int, ...]  # of the first group
+    counters: tuple[int, ...]  # the counters of the first Raft group
 
 
 @operation("end_mirror", "cluster.mirror.end", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
     sent=None)  # fmt: skip
 class EndMirror(Op):
-    """Stop mirroring, so that this cluster replaces its source.
+    """Promote this mirror, so that it replaces its source.
 
-    `cluster` is its own ID. `source` has the addresses of the source's nodes; if it is empty, those in the state apply. `index`
-    and `digest` identify the last record that the mirror has.
-
-    If `store` is set, it holds the data of the volumes in `only` (all if empty) from now on. Unless `whole` is set, data that
-    is missing there is read from the previous store. `spread` is how many numbers are skipped beyond the minimum.
-    `former_store` is set only in a switchover, to the `store` of the source's Fence.
+    - `cluster`: this cluster's own ID.
+    - `source`: the addresses of the source's nodes. If empty, the addresses in the state apply.
+    - `index`, `digest`: identify the last record of the source that this mirror has.
+    - `store`: if set, the new object store of the volumes in `only`, or of all volumes if `only` is empty.
+    - `whole`: whether `store` has all data. If not, missing data is read from the previous store.
+    - `spread`: how far the inode, slice and session counters skip ahead, beyond the minimum for a fork.
+    - `former_store`: set only in a switchover, to the `store` of the source's Fence.
     """
 
     cluster: str = ""
@@ -138,7 +139,7 @@ class MirrorStore(Op):
     index: int = 0
     now_ns: int = 0
     only: tuple[str, ...] = ()  # for a new store: the volumes whose data is copied to it; empty = all
-    incomplete: tuple[int, ...] = ()  # as in positions.Holdings
+    incomplete: tuple[int, ...] = ()  # the IDs of the volumes with blocks that could not be copied
 
 
 @operation("mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
@@ -178,9 +179,10 @@ class ForgetMirror(Op):
 @operation("fence", "cluster.mirror.fence_source", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class Fence(Op):
-    """Fence this cluster, because `cluster` has replaced it in `epoch`.
+    """Make this cluster refuse all changes, because the cluster with the ID `cluster` has replaced it in `epoch`.
 
-    The successor has the records up to `index`, or all records before this entry if `index` is 0.
+    `source` has the admin addresses of that successor. The successor has this cluster's records up to `index`, or all records
+    before this entry if `index` is 0.
     """
 
     epoch: int
@@ -188,8 +190,8 @@ class Fence(Op):
     source: str
     index: int
     digest: bytes
-    clients: str = ""  # where its nodes serve clients
-    # Only in a switchover: this cluster's id, and the own store and the site that it will have as a mirror.
+    clients: str = ""  # the client addresses of the successor's nodes
+    # These are set only in a switchover: this cluster's ID, and the object store and site name that it will have as a mirror.
     own_cluster: str = ""
     store: str = ""
     site: str = ""
@@ -198,10 +200,10 @@ class Fence(Op):
 @operation("leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
     visible=False, since=0, volume="stated", sent=None)  # fmt: skip
 class LeaveVolume(Op):
-    """Apply one step of a move at its source (ops/leave_volume.py).
+    """Apply one step of a volume's move, in the Raft group that the volume leaves (ops/leave_volume.py).
 
-    `group` is the target, and `batches` the number of batches that it has received. `keys` are the keys to remove, and `why` is
-    the reason for an abort. `created_ns` is the volume's creation time, for the step OUTDATED.
+    `group` is the target group, and `batches` the number of batches that the target has received. `keys` are the keys to
+    remove, and `why` is the reason for an abort. `created_ns` is the volume's creation time, for the step OUTDATED.
     """
 
     volume: int
@@ -217,10 +219,10 @@ class LeaveVolume(Op):
 @operation("receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False,
     since=0, volume="stated", sent=None)  # fmt: skip
 class ReceiveVolume(Op):
-    """Apply one step of a move at its target (ops/receive_volume.py).
+    """Apply one step of a volume's move, in the Raft group that receives the volume (ops/receive_volume.py).
 
-    `group` is the source. `moves` and `attempt` together are the move's ticket, and `batch` is the number of earlier batches.
-    cluster/moves.py explains `owner` and `owner_in`.
+    `group` is the group that the volume comes from. `moves` and `attempt` together identify this attempt of the move, and
+    `batch` is the number of earlier batches. cluster/moves.py explains `owner` and `owner_in`.
     """
 
     volume: int
@@ -240,7 +242,7 @@ class ReceiveVolume(Op):
 @operation("raise_numbers", "ops.receive_volume.raise_numbers", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False,
     since=0, volume="none", sent=None)  # fmt: skip
 class RaiseNumbers(Op):
-    """Raise the counters and the versions to those of a move's source."""
+    """Raise this Raft group's counters and version to those of the group from which a volume is moving here."""
 
     counters: tuple[int, ...]
     version: int

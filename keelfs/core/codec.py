@@ -139,7 +139,9 @@ class AccountRecord(NamedTuple):
     since_ns: int  # the time since which a soft limit has been exceeded; 0 if none is exceeded
     inherited: bool  # the limits are the volume's defaults
     height: int = 0  # directories only: an upper bound of the depth of the subtree
-    moved_ns: int = 0  # directories only: the time of day of the move to its parent; 0 if it was created there
+    # For directories only: the time of day at which the directory was moved into its current parent, or 0 if it was created
+    # there.
+    moved_ns: int = 0
 
 
 class ChargedNames(NamedTuple):
@@ -211,8 +213,12 @@ def encode_inode(inode: Inode) -> bytes:
 
 
 def _encode_inode(inode: Inode) -> bytes:
-    """Encode an inode. Its type selects which of rdev, allocated and next_cookie is stored; the others are 0. Rare fields come
-    last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
+    """Encode an inode.
+
+    Only one of rdev, allocated and next_cookie is stored, depending on the file type; the other two must be 0. The rare fields
+    come last, and are omitted if they are 0: the length of the extended attributes' names, their total length, the ACLs, and
+    the flags.
+    """
     # Fields are accessed by position here and in decode_inode, because access by name would double the time. test_core_codec.py
     # checks the order.
     (_, mode, uid, gid, nlink, size, volume, parent, rdev, allocated, cookie, at, mt, ct, bt, version, data) = inode[:17]
@@ -386,7 +392,7 @@ def encode_backlog(after: int, *, again: bool) -> bytes:
 
 
 def decode_backlog(value: bytes) -> tuple[int, bool]:
-    """Return the last directory charged in this round, and whether the file has changed during the round."""
+    """Decode a backlog: the last directory charged in the current pass, and whether the file has changed during that pass."""
     after, again = _unpack(_BACKLOG, value, "backlog")
     return after, bool(again)
 
@@ -636,7 +642,11 @@ _ino_pack: Final = _INO.pack
 
 
 def encode_result(result: Result) -> bytes:
-    """Encode a result. A refusal keeps only its errno: a release that rewords the message must still write the same bytes."""
+    """Encode a result.
+
+    A refusal is stored without its message. Otherwise a release that rewords a message would write different bytes than nodes
+    that run another release.
+    """
     errno, detail, inode, parent, parent2, other, existed, first, count = result[:9]
     if errno:
         return _HEAD.pack(VERSION, _HAS_ERROR) + _ERRNO.pack(errno)

@@ -1,10 +1,10 @@
 """The context in which an operation is applied, and the inode lookups that nearly every operation needs.
 
 Rules
- - `volume` confines a session: inodes of other volumes do not exist for it (ENOENT, not ESTALE, which machine.py returns for a
-   session that is not open). 0 is the service, which sees all volumes.
- - An inode that is gone is ENOENT, also as a parent: a removed directory that a process still has as its working directory
-   takes no new names.
+ - `volume` confines a session: an inode of another volume gives ENOENT. It does not give ESTALE, because machine.py uses that
+   error for a session that is not open. Volume 0 stands for the service, which sees all volumes.
+ - A removed inode gives ENOENT, even when it is used as a parent. So no names can be created in a removed directory that is
+   still the working directory of a process.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from keelfs.core.txn import ReadTxn
 
 #: The maximum age of the timestamp of a change that a client made under a lease.
 LATE_NS: Final = 86_400 * 1_000_000_000
-#: The maximum age of such a change's ctime. A journal is sent within 10 s unless something has failed.
+#: A journaled change that is older than this gets its arrival time as its ctime. A journal is sent within 10 s unless something
+#: has failed.
 CTIME_AGE_NS: Final = 15 * 1_000_000_000
 
 

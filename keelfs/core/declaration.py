@@ -24,13 +24,15 @@ class Does(enum.Flag):
     MOVE_DIRECTORY = enum.auto()  # move or remove a directory
     ORPHAN = enum.auto()  # leave an inode without a name, or give a name to such an inode
     WRITE = enum.auto()  # change the bytes of a file that exists
-    SET_ATTRIBUTES = enum.auto()  # replace attribute values, which footprint.replaced must cover
+    # Replace attribute values. footprint.replaced must include these attributes in its fingerprint.
+    SET_ATTRIBUTES = enum.auto()
     RESIZE = enum.auto()  # change the quota charge of the inode `ino2`, or of `ino` if there is no `ino2`
     REGRANT = enum.auto()  # change which users can reach an inode and everything below it
     ADD_SLICES = enum.auto()
     BRING_DATA = enum.auto()  # make existing data reachable from another directory
     COPY_TREE = enum.auto()  # copy a tree of any size, with any owners
-    SUM_UP = enum.auto()  # depend on directories that it does not name, so leaseholders send their journals first
+    # Depend on directories that the request does not name, so leaseholders must send their journals first.
+    SUM_UP = enum.auto()
     OPEN = enum.auto()  # leave the resulting file open in the session
     STEP = enum.auto()  # be a step of a Run. Its rules are a RunOfOne (tree/open_run.py)
     LOCK = enum.auto()  # take, release or await a file lock
@@ -41,7 +43,7 @@ class DiskUse(enum.Enum):
     """When a node whose disk is nearly full refuses an operation."""
 
     GROWS = enum.auto()  # always
-    SAVES = enum.auto()  # if the volume has snapshots, which keep what it changes
+    SAVES = enum.auto()  # only if the volume has snapshots, because the old values must then be saved
     FREE = enum.auto()  # never
 
 
@@ -78,9 +80,9 @@ class ByNumber(NamedTuple):
 
 
 class ByName(NamedTuple):
-    """A field of a request that holds the directory of a name that the request uses.
+    """A field of a request that holds a parent directory, in which the request uses a name.
 
-    If the request may act on an inode that already has the name, `existing` is the field that holds the name.
+    If the request may act on an inode that already has that name, `existing` is the field that holds the name.
     """
 
     field: str
@@ -92,7 +94,9 @@ class Leased(enum.Enum):
     """Where a request is served if its mount has leased the inodes that it uses."""
 
     HOLDER = enum.auto()  # in the mount itself, which appends changes to its journal
-    SERVICE = enum.auto()  # at the service, after the journal is sent; for a change, the mount hands the inodes over
+    # At the service, after the journal is sent. For a change, the mount first drops the inodes from its local state and returns
+    # their leases.
+    SERVICE = enum.auto()
     NEUTRAL = enum.auto()  # at the service, after the journal is sent; the change does not modify the inodes
     UNRELATED = enum.auto()  # at the service, without recalling a lease; a change is ordered after the journal
     OVERTAKES = enum.auto()  # like UNRELATED, but a change may overtake the journal
@@ -109,17 +113,17 @@ class Retry(enum.Enum):
 class Successor(enum.Enum):
     """What the successor of a mount's process does with a change in progress (fuseclient/takeover/)."""
 
-    ONCE = enum.auto()  # completes it, and gives its result to the request that the kernel repeats
-    COMPLETE = enum.auto()  # only completes it
+    ONCE = enum.auto()  # complete the change, and return its result when the kernel repeats the request
+    COMPLETE = enum.auto()  # complete the change, but discard its result
     DROP = enum.auto()
 
 
 class Depends(enum.Enum):
     """What the answer to a read depends on."""
 
-    INODE = enum.auto()  # the inode that it names, and its entries: a proxy answers under a shared lease
+    INODE = enum.auto()  # only the requested inode and its directory entries, so a proxy can answer under a shared lease
     STATE = enum.auto()  # any part of the state, so a mirror can answer too
-    LEADER = enum.auto()  # tables that only the leader of the source has
+    LEADER = enum.auto()  # tables that only the leader has, so neither a proxy nor a mirror can answer
 
 
 class ReadFacts(NamedTuple):
@@ -162,7 +166,7 @@ class Declaration(NamedTuple):
     disk: DiskUse
     despite: Despite
     visible: bool  # False: housekeeping, which the changelog shows only on request
-    since: int  # the format of the state from which it may enter the log (cluster/formats.py)
+    since: int  # the lowest format of the state that allows the operation in the log (cluster/formats.py)
     volume: str | None  # the function of volumes.py that finds its volume; None: the service itself never proposes it
     sent: Sent | None  # None: only the service proposes it
     fallback: str = ""  # the rules that apply when `rules` fail on damage, for an operation that must not fail

@@ -92,14 +92,18 @@ QUOTA_GROUP: Final = 2
 
 @value
 class Cred:
-    """The caller's credentials. Permissions are checked here, so `groups` must be complete. With `skip_checks`, the
-    caller's kernel has already checked them (default_permissions), and uid and gid only determine the owner of new inodes."""
+    """The caller's credentials.
+
+    The core checks permissions, so `groups` must be complete. With `skip_checks`, the caller's kernel has already checked the
+    permissions (default_permissions), and uid and gid only determine the owner of new inodes.
+    """
 
     uid: int
     gid: int
     groups: tuple[int, ...] = ()
     skip_checks: bool = False
-    barring: tuple[int, ...] = ()  # groups that grant no access, but deny it where they have fewer rights than others
+    # Groups that can only take access away: they apply where an inode gives the group fewer rights than it gives "other".
+    barring: tuple[int, ...] = ()
     limited: bool = False  # as in a container, root can only override ownership and permissions
 
 
@@ -258,7 +262,7 @@ class NewSlice:
     off: int
     length: int
     data: bytes = b""  # inline data; empty = the slice is stored in objects
-    joins: bool = False  # the slice is a pack that this session has committed before, and it still has an owner
+    joins: bool = False  # the slice is a pack that this session has committed before, and that some chunk still refers to
     digests: bytes = b""  # the block digests (data/digests.py)
     storage_class: str = ""  # see lifecycle/new_data.py
 
@@ -272,9 +276,9 @@ class CommitSlices(Op):
     slices: tuple[NewSlice, ...]
     mtime_ns: int  # 0 = the entry's time
     kill_priv: bool
-    append: bool = False  # the first slice begins at the end of the file; the others keep their distance from it
-    spills: bool = False  # the limit for inline data is SPILL_MAX
-    extends: bool = False  # refused if it would change a byte before the end of the file
+    append: bool = False  # shift all slices by the same amount, so that the first one begins at the end of the file
+    spills: bool = False  # the inline data is a spill, so the higher limit SPILL_MAX applies
+    extends: bool = False  # refuse the commit if it would change a byte before the end of the file
     dated: bool = False  # a program has set `mtime_ns`, so it may be in the future
 
 
@@ -363,8 +367,11 @@ class RemoveXattr(Op):
 @operation("allocate_ids", "ops.allocate_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume=None, sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
 class AllocateIds(Op):
-    """Allocate new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will
-    be committed."""
+    """Allocate new inode or slice numbers.
+
+    `returned` gives back earlier ranges of slice numbers that the session has finished with. Each range is identified by its
+    first number.
+    """
 
     kind: int  # INODE_IDS or SLICE_IDS
     count: int
@@ -385,8 +392,10 @@ class FinishDeletes(Op):
     sent=Sent(Mode.READ_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.NEUTRAL, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class SetLock(Op):
-    """Take, change or release a lock on the range first..last (inclusive). With `wait`, a lock that conflicts is queued under
-    the seq."""
+    """Take, change or release a lock on the range first..last (inclusive).
+
+    With `wait`, a request that conflicts is queued, and is identified by this operation's seq.
+    """
 
     ino: Ino
     owner: int
@@ -448,7 +457,7 @@ class CompactChunk(Op):
     ranges: tuple[tuple[int, int], ...]  # position in the chunk and length, ascending
     digest: bytes
     digests: bytes = b""  # the block digests of the new slice
-    fills: bool = False  # the ranges may have holes and zeros
+    fills: bool = False  # the ranges may contain holes and preallocated zeros, which become data
 
 
 @operation("repack", "ops.repack.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
@@ -502,7 +511,7 @@ class NoteReads(Op):
     sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE), ByName("parent", May.SEARCH)), Leased.SERVICE, Retry.NEVER,
         Successor.COMPLETE, timed=False))  # fmt: skip
 class Clone(Op):
-    """Give a name to the copy of `ino` that was made for this session and seq."""
+    """Finish a clone of `ino`: link the copy that GrowClone has built for this session and seq into `parent`."""
 
     ino: Ino
     parent: Ino
@@ -631,7 +640,7 @@ class SetJunction(Op):
 @operation("repair", "ops.repair.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
     visible=True, since=0, volume="of_keys", sent=None)  # fmt: skip
 class Repair(Op):
-    """Change the values of keys, if each key still has the value that the check saw."""
+    """Change the values of keys, provided that each key still has the value that fsck saw."""
 
     changes: tuple[KeyChange, ...]
     corrections: tuple[Correction, ...] = ()
@@ -696,8 +705,10 @@ class MirrorRecord(Op):
 @operation("turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class TurnMirror(Op):
-    """Follow another cluster, which has replaced the source. `entry` and `digest` are those of its record of the
-    promotion; `payload` is the encoded entry."""
+    """Make a mirror follow the cluster that has replaced its source.
+
+    `entry` and `digest` come from the changelog record of that cluster's promotion. `payload` is the encoded entry.
+    """
 
     cluster: str
     source: str
@@ -709,8 +720,10 @@ class TurnMirror(Op):
 @operation("begin_load", "ops.begin_load.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume="named", sent=None)  # fmt: skip
 class BeginLoad(Op):
-    """Create a volume to be filled from a dump of at most `nodes_max` nodes. Repeated with the same dump, it resumes the
-    load."""
+    """Create a volume to be filled from a dump with at most `nodes_max` inodes.
+
+    Repeating the operation with the same dump resumes the load.
+    """
 
     name: str
     settings_json: str
@@ -765,7 +778,7 @@ class Recharge(Op):
 @operation("drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="of_clone", sent=None)  # fmt: skip
 class DropClone(Op):
-    """Discard a copy that did not get a name."""
+    """Discard an unfinished clone, which was never linked into a directory."""
 
     session: int
     seq: int
@@ -787,7 +800,8 @@ class Item(NamedTuple):
     after: int = 0  # the seq of a journaled item that this item depends on
     is_late: bool = False  # the lease or session under which the mount accepted the change may have expired since
     seen: int = 0  # the version up to which the mount knew the files (data/late_writes.py)
-    is_step: bool = False  # set only for observers: the item is a step of the Run that follows
+    # Marks one step of a Run. Only the observers of applied items see such items, just before the Run itself.
+    is_step: bool = False
     ticket: bytes = b""  # deduplicates the operation across sessions (receipts.py)
 
 

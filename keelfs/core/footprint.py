@@ -24,19 +24,20 @@ from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
-#: Under a quota, a mount's unanswered changes cost at most this much. The leader keeps that headroom free for each leaseholder.
+#: Under a quota, a mount's unanswered changes may add at most this many bytes. The leader keeps that much quota free for each
+#: leaseholder.
 WINDOW_BYTES: Final = 64 << 20
 #: Every change costs at least this much, which covers rounding and the directories that the trash may need.
 CHANGE_BYTES: Final = 16 << 10
 CHANGE_INODES: Final = 3
 WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
-#: Files with more names and directories at a greater depth are never leased. The service would take too long to apply their
-#: changes during a recall.
+#: A file with more names than this, or a directory that is deeper than this, is never leased. The service would take too long
+#: to apply its changes during a recall.
 LEASED_NAMES_MAX: Final = 32
 LEASED_DEPTH_MAX: Final = 128
-#: A directory with more entries than this gets only a partial lease.
+#: A directory with more entries than this gets a partial lease, under which the mount loads only some of the entries.
 WHOLE_ENTRIES_MAX: Final = 1024
-#: An owner is a uid, or GROUP + a gid.
+#: Users and groups share one range of numbers: a user is represented by its uid, and a group by GROUP plus its gid.
 GROUP: Final = 1 << 32
 #: Changes that replace attribute values.
 REPLACING: Final = changes_that(Does.SET_ATTRIBUTES)
@@ -141,9 +142,9 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
 
 
 def touched_inodes(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
-    """Return the inode numbers of a request's `parents`, `inodes` and `entries`, and the directories among its entries.
+    """Return two lists of inode numbers: all inodes that a request uses, and the subdirectories that it refers to by name.
 
-    Runs are not supported.
+    The first list combines the results of `parents`, `inodes` and `entries`. Runs are not supported.
     """
     inode_fields, parent_fields, name_fields = FIELDS[kind]
     inos = [getattr(message, field) for field in parent_fields + inode_fields]
@@ -219,7 +220,8 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
         return cost * _times_counted(find(txn, message.ino))
     for field in FIELDS[kind].parents:
         if (parent := find(txn, getattr(message, field))) is not None:
-            cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
+            # A new directory inherits the default ACL as both its access and default ACL.
+            cost += 2 * parent.attribute_bytes
     if kind in CREATING:
         return cost + (message.data.len if kind == "create_file" else 0)
     if kind == "rename" and message.parent != message.parent2:

@@ -234,7 +234,7 @@ AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a
 MOVES: Final = MOVE + b"v"
 RECEIVED: Final = MOVE + b"k"
 
-#: The type of account in the key of an OWNER.
+#: The byte in an OWNER key that says whether the account belongs to a user or a group.
 USER: Final = b"u"
 GROUP: Final = b"g"
 
@@ -424,7 +424,7 @@ def changed(number: int, key: bytes) -> bytes:
 
 
 def vague(volume: int) -> int:
-    """Return the special snapshot number for `changed` that means "may have changed after any snapshot of the volume"."""
+    """Return the pseudo snapshot number that marks a CHANGED key as possibly changed after any snapshot of the volume."""
     return U64_MAX - volume
 
 

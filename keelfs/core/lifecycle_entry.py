@@ -24,17 +24,19 @@ class Expire(Op):
     name: bytes
     rule: str
     path_cookies: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
-    newer: tuple[int, ...]  # for keep=N: the level on that path and the cookie of each entry that supersedes it
+    # For keep=N: two numbers for each newer entry that supersedes this one, namely its level in `path_cookies` and its cookie.
+    newer: tuple[int, ...]
     digest: bytes  # a digest of the policy and all these entries, as the leader saw them
     unit_parts: int = 0  # for keep=N: the number of parts of the unit (lifecycle/units.py)
-    # For keep=N: the next cookies of the unit's directory and its parent when the leader read their links.
+    # For keep=N: the `next_cookie` of the two directories above the unit, at the time when the leader read their symbolic
+    # links. Entries that were added since then must be checked for links to the unit.
     next_cookies: tuple[int, ...] = ()
 
 
 @operation("change_classes", "ops.change_classes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=False, since=0,
     volume="stated", sent=None)  # fmt: skip
 class ChangeClasses(Op):
-    """Begin or finish moving slices to a storage class. An empty `storage_class` means a recall."""
+    """Begin or finish moving slices to a storage class. An empty `storage_class` recalls them from an archive class."""
 
     volume: int
     storage_class: str

@@ -61,7 +61,7 @@ class LoadedOwner(NamedTuple):
 
 
 class LoadOrigin(NamedTuple):
-    """The location of the objects of a dump's slices: they are below `prefix`, for slices up to `last`.
+    """The location of a dump's objects: those of the slices up to number `last` are stored below `prefix`.
 
     If `owned` is set, the new volume may delete the objects. `uuid` identifies the volume that wrote them.
     """

@@ -7,8 +7,8 @@ Rules
  - Of all items with the same `ticket`, at most one takes effect, even if they come from several sessions (receipts.py).
  - An item from a session that is unknown, closed or expired is refused with ESTALE and writes nothing at all. This
    fences off expired clients.
- - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
-   effect, they are refused with ECANCELED, and the mount decides which of them to send again.
+ - An item with `at_ns` comes from a mount's journal. Later items that depend on it have its seq in `after`. If the earlier item
+   has not taken effect, the dependent items are refused with ECANCELED, and the mount decides which to send again.
  - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
    store no result either.
  - While a move has frozen a volume, its operations are refused with FROZEN and write nothing (cluster/moves.py). So are all
@@ -17,8 +17,8 @@ Rules
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
    again, refuses the items that fail, and puts their volume into quarantine (quarantine.py). Any other exception stops the
    process.
- - The steady time never runs backwards: it is part of the state, and an earlier timestamp is replaced by the last one. The
-   time of day is the entry's, whatever the previous entry had.
+ - The steady time never runs backwards: the state records it, and an entry with an earlier time gets the recorded time instead.
+   The time of day is always taken from the entry, so it may run backwards.
  - The store writes the applied index, in the same transaction.
 """
 
@@ -49,7 +49,7 @@ _Times = tuple[int, int]  # an entry's steady time and time of day
 
 
 class Operation(NamedTuple):
-    """A declaration (declaration.py) with its functions imported, and with the flags that each item needs as plain values."""
+    """A declaration (declaration.py) prepared for fast use: its functions are imported, and its flags are plain booleans."""
 
     apply: Callable[[WriteTxn, Context, Any], Result]
     fallback: Callable[[WriteTxn, Context, Any], Result] | None
@@ -67,7 +67,8 @@ _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken eff
 #: one.
 FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group or site; try again")
 
-#: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
+#: Up to this many acknowledged seqs, their results are deleted key by key. For a larger range, a scan finds the results that
+#: exist.
 _FORGET_ONE_BY_ONE: Final = 256
 #: One item deletes at most this many acknowledged results. Later items delete the rest.
 FORGET_MAX: Final = 4096
@@ -117,7 +118,7 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 
 def _dispatch(txn: WriteTxn, entry: Entry, fence: _Fence) -> Iterable[Result | None]:
     """Apply an entry in one of four ways: as a mirror's records, to a frozen volume, to one in quarantine, or as usual."""
-    # A fence with `former_store` is the pause of a switchover.
+    # A fence with `former_store` means that a switchover has paused this cluster.
     if fence is not None and fence.former_store and not mirror.ends_pause(entry):
         return [FROZEN] * len(entry.items)
     if records := _mirror_records(entry):
@@ -153,7 +154,8 @@ def _apply_together(
         refusal = None if fence is None and quarantined is None else _refusal(item, fence, entry.volume, quarantined)
         result = _apply_item(txn, version, times, accounting, item, refusal)
         if preserver is not None and type(item.op) is Repair:
-            preserver.discard()  # so that the repair also fixes the snapshots that share the damaged keys
+            # Do not save the damaged values, so that the repair also fixes the snapshots that share these keys.
+            preserver.discard()
         elif preserver is not None:
             yield from preserver.save()
         yield result
@@ -315,8 +317,9 @@ def _apply_item(
     if session and type(item.op) in (entry.MkDir, entry.Run) and not result.errno:
         claims.add_new_directories(txn, item, result)
     if session and item.at_ns and not result.errno:
-        # A late change must not advance `leased_until`. Other sessions may have written since the lease expired, and their
-        # writes would no longer be detected as conflicts (L4).
+        # `leased_until` is the version up to which the session's leases kept other writers out, so a late change must not
+        # advance it. Other sessions may have written since the lease expired, and their writes would no longer be detected as
+        # conflicts (L4).
         leased_until = leased_until if item.is_late else version
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))
     if session:

@@ -38,15 +38,17 @@ INLINE_MAX: Final = 64 << 10
 #: At file offsets beyond INLINE_REACH * `inline_bytes`, clients commit inline slices only at the end of the file, and a chunk
 #: may hold less inline data. Otherwise a file that is written in small pieces could end up entirely in the metadata.
 INLINE_REACH: Final = 16
-#: `SessionRecord.dormant` while the session's locks or results are being deleted in steps.
+#: The value of `SessionRecord.dormant` while the session's locks or results are being deleted in steps.
 CLOSING: Final = 2**32 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
 #: The maximum inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.
 SPILL_CHUNK_MAX: Final = 4 << 20
-#: The slice of an extent that is allocated and was never written: it reads as zeros, has no objects, no bytes and no owners.
+#: The special slice number of a preallocated extent that was never written. It reads as zeros, and has no stored data and no
+#: reference count.
 ZEROS: Final = 2**64 - 1
-#: The upper bits of a slice's number are the origin of its objects: 0 = this cluster's clients, others = a dump.
+#: The upper bits of a slice's number are its *origin*, which says where its objects come from: 0 for this cluster's clients,
+#: and any other value for a loaded dump.
 ORIGIN_SHIFT: Final = 48
 ORIGINS_MAX: Final = 2**16 - 2  # the highest origin is reserved, because it contains ZEROS
 TRASH_DAYS_MAX: Final = 36500
@@ -73,8 +75,8 @@ SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
-#: A KeelFS extension for restoring from the trash. Like RENAME_NOREPLACE, but the restored entry also stays inaccessible to
-#: users whom its former directories denied access.
+#: A KeelFS extension for restoring from the trash. It acts like RENAME_NOREPLACE. In addition, users who could not reach the
+#: entry through its former directories cannot access it after the restore either.
 RENAME_RESTORE: Final = 1 << 16 | RENAME_NOREPLACE
 
 
@@ -97,7 +99,8 @@ class Inode(NamedTuple):
     ctime_ns: int
     btime_ns: int
     version: int  # the version of the last change to this inode
-    # The version of the last change to the contents or size. For a directory: of its removal to the trash, or 0.
+    # The version of the last change to the contents or size. A directory reuses this field for the version at which it was
+    # moved to the trash, or has 0.
     data_version: int
     xattr_list: int = 0  # the count and the length of the names, packed (xattrs.listed); 0 = no extended attributes
     acl: int = 0  # number of the access ACL (keys.ACL); 0 = only the mode applies
@@ -118,8 +121,8 @@ class Inode(NamedTuple):
         return self.mode >> 12 == SYMLINK_TYPE
 
 
-#: The position of each field. Changing `fields[AT.size]` in a list, and calling `inode_from`, takes a quarter of the time of
-#: _replace.
+#: The index of each field of Inode. To copy an inode into a list, assign `fields[AT.size]` and call `inode_from` is four times
+#: as fast as `_replace`.
 AT: Final = Inode._make(range(len(Inode._fields)))
 inode_from: Final[Callable[[list[int]], Inode]] = partial(tuple.__new__, Inode)
 
@@ -133,9 +136,10 @@ class Dentry(NamedTuple):
 
 
 class Extent(NamedTuple):
-    """`length` bytes at `pos` of a chunk that come from byte `off` of a slice. A chunk's extents are sorted and disjoint.
+    """A range of a chunk: the `length` bytes at `pos` come from offset `off` of a slice.
 
-    slice 0 never appears: what no extent covers is a hole. ZEROS has off 0 and size 0.
+    A chunk's extents are sorted and disjoint. Slice 0 is never stored, because a hole is simply a range without an extent. An
+    extent of ZEROS has `off` 0 and `size` 0.
     """
 
     pos: int
@@ -147,7 +151,7 @@ class Extent(NamedTuple):
 
 
 class SessionRecord(NamedTuple):
-    """A client's session. `acked_seq`: results up to this seq were dropped and may not be requested again."""
+    """A client's session. Its results up to `acked_seq` have been deleted, and may not be requested again."""
 
     session: int
     volume: int

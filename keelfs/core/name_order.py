@@ -56,8 +56,10 @@ def page(txn: WithSnapshots, directory: Inode, unlisted: bytes, start: bytes, li
 
 
 def _in_order(txn: WithSnapshots, ino: int, start: bytes) -> Iterator[tuple[bytes, Dentry | None]]:
-    """Yield a directory's entries in name order from `start` on, with None for a name that was skipped."""
-    deferred: list[tuple[bytes, Dentry]] = []  # a stack of directories; each name extends the previous one and sorts earlier
+    """Yield (name, entry) in name order from `start` on. The entry is None for a scanned name that a snapshot lacks."""
+    # A stack of directories that are not due yet. Each name has the name below it as a prefix, and must be yielded before that
+    # name.
+    deferred: list[tuple[bytes, Dentry]] = []
     later = ((name, codec.decode_dentry(value) if value else None) for name, value in txn.names(ino, start))
     for name, dentry in chain(_missed_by_scan(txn, ino, start), later):
         while deferred and deferred[-1][0] + b"/" < name:

@@ -27,7 +27,11 @@ _VOLUME_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
 
 
 def require_name(name: bytes, dots: tuple[int, int]) -> None:
-    """Refuse an invalid entry name: ENOENT if empty, ENAMETOOLONG, EINVAL for "/" or NUL, `dots` for "." and ".."."""
+    """Validate the name of a directory entry.
+
+    Raises ENOENT if it is empty, ENAMETOOLONG if it is too long, and EINVAL if it contains "/" or NUL. `dots` holds the errnos
+    to raise for "." and "..".
+    """
     if 0 < len(name) <= NAME_MAX and name not in DOTS and _SLASH not in name and 0 not in name:
         return
     if len(name) > NAME_MAX:

@@ -1,4 +1,7 @@
-"""All operations and reads, for the modules that select them by their facts (declaration.py). The reads are declared here."""
+"""Tables of all operations and reads, and functions that select them by their declared facts (declaration.py).
+
+The reads are declared here, and the operations in entry.py.
+"""
 
 from __future__ import annotations
 

@@ -6,11 +6,11 @@ Rules
  - An operation that fails on damage, or by a bug, changes nothing. The same entry puts its volume into quarantine, so all
    replicas refuse the same changes from then on. If only one replica fails, its state differs from the others', which the chain
    digest detects.
- - The reason is only the kind of the operation, because replicas of different releases must store the same bytes. The
-   exception is in the operation's answer and in the server's log.
+ - The stored reason is only the kind of the operation, because replicas of different releases must store the same bytes. The
+   Python exception is reported in the operation's answer and in the server's log.
  - Opening and closing sessions, locks, repairs, and destroying the volume are still allowed. All other changes are refused with
    EROFS.
- - A repair ends the quarantine when the check finds nothing else (repair/volumes.py).
+ - A repair ends the quarantine once fsck finds no other damage (repair/volumes.py).
 """
 
 from __future__ import annotations

@@ -73,8 +73,11 @@ class Page(NamedTuple):
 
 
 class Slices(NamedTuple):
-    """The extents of a file by chunk index (chunks that are entirely hole are absent), and the data of the inline slices among
-    them. The answer covers `covered` chunks from the first one on; the caller asks again for the rest."""
+    """The extents of a file by chunk index, and the data of its inline slices.
+
+    Chunks that consist only of a hole are omitted. The answer describes `covered` chunks, starting at the first requested
+    chunk. The caller must ask again for the rest.
+    """
 
     inode: Inode
     chunks: dict[int, list[Extent]]
@@ -232,7 +235,7 @@ def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices
 
 
 def shared_slices(txn: ReadTxn, file_slices: Slices) -> dict[int, int]:
-    """Return the number of owners of each slice in `file_slices` that has more than one."""
+    """Return the reference count of each slice in `file_slices` that more than one chunk refers to."""
     numbers = dict.fromkeys(extent.slice for row in file_slices.chunks.values() for extent in row)
     return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
 
@@ -410,7 +413,7 @@ def session(txn: ReadTxn, number: int) -> SessionRecord | None:
 
 
 def leased_until(txn: ReadTxn, session: int) -> int:
-    """Return the session's `codec.Acked.leased_until`, or 0 if there is no such session."""
+    """Return the version of the session's last journaled change that was not late, or 0 if there is no such session."""
     acked = txn.get(keys.session_acked(session))
     return 0 if acked is None else codec.decode_acked(acked).leased_until
 

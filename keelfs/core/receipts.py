@@ -3,10 +3,12 @@
 Each attempt carries the same *ticket*: a hash of the request ID, followed by a fingerprint of the request.
 
 Rules
- - A change that succeeds gets its receipt in the same transaction. Later attempts are refused with EALREADY. They do not get
-   the first result, because their paths may have resolved to other inodes, which observers would associate with that result.
- - After any failure, the client sends Settle, which returns the outcome in the receipt. If there is no receipt yet, Settle
-   first records this failure as the outcome. A failure is therefore final too: a delayed attempt finds the receipt.
+ - A change that succeeds gets its receipt in the same transaction. Later attempts are refused with EALREADY instead of getting
+   the first result. A later attempt's path may have resolved to other inodes, and observers of the log would wrongly associate
+   those inodes with the first result.
+ - After any failure, the client sends the operation Settle, which returns the outcome in the receipt. If there is no receipt
+   yet, Settle first records the client's failure as the outcome. A failure is therefore final too, because a delayed attempt
+   finds the receipt and is refused.
  - A receipt belongs to its session's identity. Tokens may share an identity, so the service hashes a token's directory with
    its request IDs. Clients cannot forge tickets, because only the service can open a stateless session.
  - A volume's receipts are kept in generations, of which only the last two are valid. Each lasts for at least GENERATION_NS.
@@ -29,8 +31,8 @@ from keelfs.core.session_entry import TICKET_BYTES, ExpireReceipts, Settle
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 GENERATION_NS: Final = 600 * 1_000_000_000
-#: The maximum number of receipts in one generation: for a certificate name including all its tokens, and for its tokens that
-#: share a label.
+#: The maximum numbers of receipts in one generation. The first limit applies to a certificate name together with all its
+#: tokens. The second applies to the tokens of that name that share one label.
 PER_NAME_MAX: Final = 500_000
 PER_TOKEN_MAX: Final = 100_000
 #: The errno of Settle for a request ID that was used for another request.
@@ -71,16 +73,17 @@ def apply_once(txn: WriteTxn, ctx: Context, ticket: bytes, apply: Callable[[], R
     except FsError as refusal:
         return Result(refusal.errno, refusal.detail)
     if not (result := apply()).errno:
+        # `first` and `count` are reused here to identify the attempt that succeeded.
         slot.fill(Result(inode=result.inode, first=ctx.session, count=ctx.seq))
     return result
 
 
 def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:
-    """Return the outcome of a request, first recording the failure in `op` if there is no outcome yet.
+    """Return the stored outcome of a request. If there is none yet, the failure that `op` reports becomes the outcome.
 
-    For a success, the result has `inode`, and the session and seq of the successful attempt in `first` and `count`. For a
-    failure, it has the errno in `count`, and `detail`. A failure is not returned as a refusal, because a refused operation must
-    not write anything.
+    The result reuses `first` and `count`. After a success, they hold the session and seq of the successful attempt, and `inode`
+    is set. After a failure, `count` holds the errno and `detail` the message. A failure is not returned as a refusal, because a
+    refused operation must not write anything.
     """
     slot = _Slot(txn, ctx, op.ticket)
     if (receipt := slot.find()) is not None:
@@ -101,7 +104,8 @@ class _Slot:
 
     def __init__(self, txn: WriteTxn, ctx: Context, ticket: bytes) -> None:
         value = txn.get(keys.session(ctx.session))
-        # A mount also opens sessions for its users, who must not reach the receipts of its identity.
+        # Refuse the sessions of mounts. A mount also opens sessions for its plain users, who could otherwise reach the receipts
+        # of the mount's identity.
         if value is None or not (session := codec.decode_session(ctx.session, value, 0)).stateless:
             raise FsError(errno.EINVAL, "only a stateless session may use request IDs")
         name, is_token, _ = session.identity.partition("/")

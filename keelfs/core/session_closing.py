@@ -15,7 +15,7 @@ from keelfs.core.lock import claims, lock_table
 from keelfs.core.model import CLOSING
 from keelfs.core.txn import WriteTxn
 
-#: A session with more results does not become dormant. A mount has at most 4,096 unanswered requests.
+#: A session with more results than this is deleted instead of becoming dormant. A mount has at most 4,096 unanswered requests.
 DORMANT_RESULTS_MAX: Final = 8192
 #: The maximum work of one closing step, counted in locks and results.
 STEP_WORK: Final = lock_table.STEP_WORK
@@ -30,7 +30,8 @@ def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, i
     """
     value = txn.get(keys.session_acked(number))
     acked = None if value is None else codec.decode_acked(value)
-    # Resume after the last deleted result. A scan from the start would have to skip all keys that earlier steps deleted.
+    # Resume after the last deleted result, whose seq is kept in `journaled` while the session is being deleted. A scan from the
+    # start would have to skip all keys that earlier steps deleted.
     deleted_seq = acked.journaled if acked is not None and acked.seq == _ALL_SEQS else 0
     granted, work = ((), 0) if deleted_seq else lock_table.drop_session(txn, number)
     work += 0 if deleted_seq else claims.drop_session(txn, number, max(STEP_WORK - work, 0))

@@ -19,7 +19,7 @@ class OpenSession(Op):
     client: str
     identity: str = ""
     wakes: int = 0  # a dormant session to wake instead of opening a new one
-    stateless: bool = False  # as in SessionRecord
+    stateless: bool = False  # the client caches and holds nothing, and never resumes the session
 
 
 @operation("close_session", "ops.session.close_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
@@ -41,7 +41,10 @@ class SetClaims(Op):
 @operation("settle", "receipts.settle", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
 class Settle(Op):
-    """Get the outcome of the request with this ticket. If it has none yet, this failure becomes its outcome (receipts.py)."""
+    """Get the outcome of the request with this ticket (receipts.py).
+
+    If there is no outcome yet, the failure given by `errno` and `detail` is recorded as the outcome.
+    """
 
     ticket: bytes
     errno: int

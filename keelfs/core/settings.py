@@ -18,7 +18,8 @@ from keelfs.core.model import BLOCK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
 CLASS_NAME: Final = re.compile(r"[\w-]{1,32}", re.ASCII)
-#: Controls, invisible formatting and surrogates. `str.isprintable` would make replicas depend on Python's Unicode version.
+#: Matches control characters, invisible formatting characters and surrogates. `str.isprintable` is not used, because its result
+#: depends on Python's Unicode version, which may differ between replicas.
 UNPRINTABLE: Final = re.compile(r"[\x00-\x1f\x7f-\xa0\xad\u061c\u2000-\u200f\u2028-\u202f\u205f-\u206f\ud800-\udfff\ufeff]")
 _CLASSES_MAX: Final = 64
 _PRICE_MAX: Final = 10**9
@@ -31,7 +32,7 @@ _FIELDS: Final = {
 }
 #: How many snapshots a user other than root may create in a volume: the default, and the maximum.
 USER_SNAPSHOTS: Final = (16, 30_000)
-#: Fields that other parts use and that can be changed later. They are checked here, but not stored separately.
+#: Changeable settings that are validated here, but are not copied into StateSettings.
 _OTHER_FIELDS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "user_snapshots": USER_SNAPSHOTS}
 
 

@@ -3,7 +3,8 @@
 `apply` gets a WriteTxn, queries get a ReadTxn. Keys are 1..511 bytes (LMDB's limit). The implementations and their contract
 suite are in metaserver/store and tests/unit/metaserver/store.
 
-Do not keep a bound method of a WriteTxn from one operation to the next: the server replaces them when it pauses an entry.
+Do not keep a bound method of a WriteTxn from one operation to the next, because the server replaces these methods when it
+pauses in the middle of an entry.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 volumes.
 
 Rules
- - Volumes share nothing but the counters (keys.COUNTER), the time, and the cluster's own records (keys.META and its mirrors).
-   No operation on one volume reads or writes keys of another.
+ - Volumes share nothing but the counters (keys.COUNTER), the time, and the cluster's own records (keys.META and the positions
+   of mirrors). No operation on one volume reads or writes keys of another.
  - All operations of an entry belong to one volume, or to none (writes.py). So an entry has the same effect, byte for byte, if
    the other volumes are missing, provided that the counters have the same values.
 """
@@ -136,8 +136,8 @@ def _acl(txn: ReadTxn, key: bytes, value: bytes) -> int:
     return codec.decode_acl(value).volume
 
 
-#: For each prefix, the function that finds a key's volume. The prefixes are in deletion order: a key that determines the volume
-#: of another key is deleted after it.
+#: For each prefix, the function that finds a key's volume. The prefixes are in deletion order: if key A is needed to find the
+#: volume of key B, then B is deleted before A.
 _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.VERSION: lambda txn, key, value: history.decode_saved(value).volume,
     keys.CHANGED: lambda txn, key, value: codec.decode_count(value),
@@ -201,7 +201,7 @@ def narrowed(prefix: bytes, volume: int) -> bytes:
 
 
 def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
-    """Remove all other volumes from the state, step by step. Between two steps the caller may commit."""
+    """Delete the keys of all volumes except `volumes`. Yields after each step, so that the caller may commit."""
     retained_volumes = {CLUSTER, *volumes}
     for prefix in _OWNERS:
         after = b""

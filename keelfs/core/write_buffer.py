@@ -1,7 +1,8 @@
 """A write buffer, whose writes reach the state either all together or not at all.
 
-Most operations check first and then write, so they need no buffer. An operation that adds thousands of records, each of which
-may refer to an earlier one, buffers its writes until nothing can be refused any more. So does one that may fail half-way.
+Most operations check first and then write, so they need no buffer. Two kinds do: operations that may fail halfway, and
+operations that add thousands of records, each of which may refer to an earlier record. They buffer their writes until nothing
+can be refused any more.
 """
 
 from __future__ import annotations

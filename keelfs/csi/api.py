@@ -102,8 +102,8 @@ class Api:
         try:
             config = (KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()).get()
             assert config is not None
-            # A pod's HTTP proxy is meant for the store. NO_PROXY cannot list the API server, whose address differs between
-            # clusters.
+            # In a pod, bypass the HTTP proxy, which is meant for the object store. NO_PROXY cannot exempt the API server,
+            # because its address differs between clusters.
             is_direct = "KUBERNETES_SERVICE_HOST" in os.environ or no_proxy.is_in_range(httpx2.URL(config.cluster.server).host)
             parameters = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not is_direct)
             http = client_adapter.AsyncClient(config, parameters)

@@ -32,7 +32,7 @@ class Informer(Generic[T]):
         self.by_uid: dict[str, T] = {}
         self.is_listed = False
         self.error = ""  # why `by_uid` may be out of date
-        self.changed: Final = asyncio.Event()  # set when one of these three changes
+        self.changed: Final = asyncio.Event()  # set when `by_uid`, `is_listed` or `error` changes
         self._api, self._kind, self._extract = api, kind, extract
         self._labels, self._fields = labels, fields
 

@@ -28,8 +28,10 @@ _SETTINGS: Final = {
     "direct_reads": (r"0|\d{1,6}([KMG]i?B?)", "a size such as 64MiB"),
     **dict.fromkeys(("attr_cache", "entry_cache", "group_timeout", "store_timeout"), _DURATION),
     **dict.fromkeys(("upload_limit", "download_limit"), (r"0|\d{1,6}([KMG]i?B?)", "bytes a second, such as 100MiB")),
-    "cache_free": (r"1[6-9]%|[2-9]\d%", "a share of 16% to 99%"),  # less would let the kubelet evict other pods
-    "cache_group": (NAME.pattern, "a name of letters, digits, '.', '_' and '-'"),  # the grant confines the group
+    # With less free disk space, the kubelet could evict other pods.
+    "cache_free": (r"1[6-9]%|[2-9]\d%", "a share of 16% to 99%"),
+    # Any name is safe, because the mount's grant confines the cache group.
+    "cache_group": (NAME.pattern, "a name of letters, digits, '.', '_' and '-'"),
     "group_weight": (r"\d{1,6}", "a number"),
     "consistency": ("local|session|strong", "local, session or strong"),
     "squash": ("none|root|all", "none, root or all"),

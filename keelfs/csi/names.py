@@ -27,8 +27,8 @@ POD_UID: Final = f"{CSI_PREFIX}pod.uid"
 #: The DaemonSet whose pods reserve a slot for a mount pod on each node.
 PLACEHOLDER: Final = "keelfs-placeholder"
 
-#: The label and the annotations of a mount pod. Its replacements get the same label value. MOUNT_HANDLE is set only if the
-#: mount serves a single claim.
+#: The label and the annotations of a mount pod. A pod that replaces a mount pod gets the same MOUNT_LABEL value. MOUNT_HANDLE
+#: is set only if the mount serves a single claim.
 MOUNT_LABEL: Final = f"{PREFIX}mount"
 MOUNT_VOLUME: Final = f"{PREFIX}volume"
 MOUNT_PATH: Final = f"{PREFIX}path"

@@ -74,7 +74,7 @@ class Secret:
             raise _secret_error("has a wrong value for servers; write host[:port],...") from None
         secrets = {**secrets, _GOOGLE_KEY: "".join(secrets.get(_GOOGLE_KEY, "").splitlines())}  # JSON needs no line breaks
         variables = tuple((name, secrets[name].strip()) for name in STORE_VARIABLES if secrets.get(name))
-        # An injected line could run a command.
+        # Refuse line breaks, because a value could otherwise inject a configuration line that runs a command.
         if unprintable := [name for name, value in variables if not value.isprintable()]:
             raise _secret_error(f"has a line break or a control character in {unprintable[0]}; remove it")
         ca, cert, key = (secrets[name] if name in needed else "" for name in _TLS_KEYS)

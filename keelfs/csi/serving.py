@@ -101,7 +101,9 @@ class OneAtATime:
         if key in self._running:
             raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
         task: asyncio.Task[T] = self._running.start(key, operation())
-        await asyncio.wait([task])  # does not cancel the task; a cancelled caller sees any failure when it retries
+        # Unlike `await task`, this leaves the task running if the caller is cancelled. That caller sees any failure when it
+        # retries.
+        await asyncio.wait([task])
         return task.result()
 
     async def close(self) -> None:

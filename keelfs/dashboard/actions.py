@@ -23,7 +23,7 @@ from keelfs.dashboard.visit import FormFields, Visit, place_text, url
 from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient
 
-#: To restore a tree, the whole trash has to be read.
+#: The largest trash from which the dashboard restores. Restoring a tree requires reading the whole trash.
 RESTORE_INODES_MAX: Final = 100_000
 
 
@@ -116,7 +116,10 @@ def _directory(query: FormFields) -> str:
 
 
 def _removed_name(query: FormFields) -> str:
-    """The removed name, taken from the entry itself, so that a forged link cannot show one name and restore another."""
+    """Return the name of the removed file.
+
+    The name comes from the trash entry itself, so that a forged link cannot show one name and restore another.
+    """
     return os.fsdecode(query.raw("entry").split(b"-", 2)[-1])
 
 

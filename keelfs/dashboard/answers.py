@@ -1,9 +1,13 @@
 """Queries the cluster on behalf of visitors, at a bounded rate however many pages they load.
 
+A *question* is a cacheable call to the cluster. A *scan* is a question whose cost grows with the number of sessions, files or
+changes.
+
 - An answer is cached briefly, separately for each login. Concurrent requests for it share one call.
-- Questions that scan may take about a quarter of the time, and the others have a fixed rate. Visitors take turns.
+- Scans may run for about a quarter of the wall-clock time. Other questions have a fixed rate limit. Visitors take turns.
 - Questions that read a whole tree have their own threads, and their answers are cached much longer.
-- If the cluster is slow or unreachable, a page gets the last answer and its age. A refusal discards that answer.
+- If the cluster is slow or unreachable, a page gets the last answer and its age. If the cluster refuses the call, the last
+  answer is discarded.
 """
 
 from __future__ import annotations
@@ -36,7 +40,9 @@ SCAN_COST: Final = 4  # a scan is charged this multiple of its duration
 BURST_S: Final = 20.0
 PENDING_MAX: Final = 32  # calls per visitor name
 _SCAN_FRESH: Final = 20  # a scan is cached for this multiple of its duration, which limits the load on the leader
-_WORK_MAX_S: Final = 0.5  # scans are bounded, so one that takes longer has waited for a busy leader
+# The longest duration for which a scan is charged. A scan's work is bounded, so any further time was spent waiting for a busy
+# leader.
+_WORK_MAX_S: Final = 0.5
 _FRESH_MAX_S: Final = 30.0
 TREE_FRESH_S: Final = 900.0
 _WAIT_S: Final = 15.0
@@ -52,7 +58,7 @@ class Question(Generic[T_co]):
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
     must_be_fresh: bool = False  # never serve a stale answer, because it would mislead
-    reads_tree: bool = False  # it may take minutes
+    reads_tree: bool = False  # the call reads a whole directory tree, which may take minutes
 
 
 class CachedAnswer(NamedTuple, Generic[T]):

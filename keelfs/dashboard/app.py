@@ -1,7 +1,7 @@
 """The dashboard as a web application: routes, logins, and the defenses against cross-site attacks.
 
 - The Host header must name this machine, because another site could point its own name here (DNS rebinding).
-- A POST must come from the dashboard's own origin, and carry the login's form key.
+- A POST must come from the dashboard's own origin, and carry the login's form key (a CSRF token).
 - Pages may load nothing from elsewhere, and run no inline script or style.
 """
 
@@ -278,7 +278,11 @@ def _redirect(location: str) -> Response:
 
 
 def _cookie_name(request: Request) -> str:
-    """The cookie's name, with the port: browsers share cookies among a machine's ports, and so among its dashboards."""
+    """Return the name of the login cookie.
+
+    The name includes the port, because browsers share cookies among a host's ports. Two dashboards on one machine would
+    otherwise overwrite each other's cookie.
+    """
     return f"keelfs{request.headers['host'].rpartition(']')[2].partition(':')[2]}"
 
 

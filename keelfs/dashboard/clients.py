@@ -27,7 +27,7 @@ class Clients:
     def __init__(self, addresses: Sequence[str], tls: ClientTlsFiles | None, *, insecure: bool) -> None:
         self.addresses = tuple(addresses)
         self.tls: Final = tls
-        self.groups: Sequence[admin_pb2.RaftGroup] = ()  # as last found; none in a cluster with one Raft group
+        self.groups: Sequence[admin_pb2.RaftGroup] = ()  # cached by `find_groups`; empty in a cluster with one Raft group
         self.is_stopping = False  # tells long calls to stop
         self._groups_until_s = 0.0
         self._insecure = insecure
@@ -47,14 +47,18 @@ class Clients:
     def find_groups(self, connect: all_groups.Connect) -> Sequence[admin_pb2.RaftGroup]:
         """Return `groups`, and refresh them first if they are outdated."""
         is_old = time.monotonic() >= self._groups_until_s
-        if is_old and self.groups:  # if the first group hangs, only this caller waits for it
+        # Extend the cached list before refreshing it, so that only this caller waits if the first Raft group hangs.
+        if is_old and self.groups:
             self._groups_until_s = time.monotonic() + _GROUPS_S
         if is_old and (groups := all_groups.find(self.addresses, connect, self.groups)) is not None:
             self.groups, self._groups_until_s = groups, time.monotonic() + _GROUPS_S
         return self.groups
 
     def _all_addresses(self) -> tuple[str, ...]:
-        """The admin addresses of all Raft groups. Each node knows the grants, and refers a call to its volume's group."""
+        """Return the admin addresses of all Raft groups.
+
+        A call may go to any of them, because every node knows the grants, and refers the call to the group that has the volume.
+        """
         return tuple(dict.fromkeys((*self.addresses, *(address for group in self.groups for address in group.admin))))
 
     def unpooled(self) -> AdminClient:

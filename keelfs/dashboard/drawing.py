@@ -48,7 +48,7 @@ def _worst_aspect_ratio(row: Sequence[float], side: float) -> float:
 
 
 class Polyline(NamedTuple):
-    """A part of a series without a gap."""
+    """A stretch of a chart's series between two gaps."""
 
     series: int
     points: str  # for SVG; at least two
@@ -58,14 +58,14 @@ class Polyline(NamedTuple):
 
 class Chart(NamedTuple):
     lines: list[Polyline]
-    top: int  # the value at the upper edge; the lower one is 0
+    top: int  # the value at the upper edge; the lower edge is at 0
     highest: float
 
 
 def chart(
     series: Sequence[Sequence[tuple[float, float]]], unit: int, ends_s: tuple[float, float], gap_s: float = math.inf
 ) -> Chart:
-    """Draw lines through (time, value) pairs, oldest first. They break between pairs that are more than `gap_s` apart.
+    """Draw lines through (time, value) samples, oldest first. A line breaks where samples are more than `gap_s` apart.
 
     `unit` is 1024 for bytes and 1000 for counts. `ends_s` holds the times at the left and the right edge.
     """
@@ -81,7 +81,7 @@ def chart(
             if not index or time_s - samples[index - 1][0] > gap_s:
                 runs.append([])
             runs[-1].append((round(100 * (time_s - ends_s[0]) / max(ends_s[1] - ends_s[0], 1), 2), 100 - 100 * value / top))
-        # The first point is repeated, so that a single one is drawn as a dot.
+        # Repeat the first point, so that a line with a single point is drawn as a dot.
         lines += (
             Polyline(number, " ".join(f"{x:.2f},{y:.2f}" for x, y in (run[0], *run)), run[0][0], run[-1][0]) for run in runs
         )

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
-#: A write fails before the last byte is used, so a limit counts as reached once the free space is below both this and 1%.
+#: Writes start failing before the last byte is used. So a limit counts as reached once the free space is below both this size
+#: and 1% of the limit.
 _FREE_BYTES_MIN: Final = 64 << 20
 _MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # the start of a hint about a mount
 _OTHER_PAGES_TIMEOUT_S: Final = 0.7  # other pages must not wait for a slow Kubernetes
@@ -34,9 +35,9 @@ _LIMITS_S: Final = 3.0  # the page must also work while the servers are down
 
 @dataclass(frozen=True, slots=True)
 class KubernetesInfo:
-    """What other pages show of Kubernetes: its problems, and its names for the objects that the servers report.
+    """The Kubernetes data for other pages: current problems, and the Kubernetes names of the objects that the servers report.
 
-    It is empty if the visitor has no access. `unread` maps each source that could not be read to the reason.
+    It is empty if the visitor has no access. `unread` maps each data source that could not be read to the reason.
     """
 
     survey: Survey | None = None
@@ -49,12 +50,13 @@ class KubernetesInfo:
     def claim(self, subject: pb.Directory | pb.Hint) -> Row[Any] | None:
         """Return the claim that a directory or hint refers to.
 
-        The KeelFS volume is part of the key, because a copy in another volume has the same mark.
+        A claim's directory is marked with the name of its PersistentVolume. The lookup also uses the KeelFS volume, because a
+        copy of the directory in another volume has the same mark.
         """
         return self.survey.claims_by_mark.get((subject.volume, subject.persistent_volume)) if self.survey else None
 
     def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
-        """The claim whose size is this directory's quota. A static volume's size is not a quota."""
+        """Return the claim whose size is this directory's quota, or None. A static PersistentVolume sets no quota."""
         row = self.survey.claims_by_place.get((volume, _path_text(path))) if self.survey and path else None
         return row if row and row.volume and row.volume.mark == row.volume.name != row.volume.handle else None
 
@@ -64,9 +66,9 @@ class KubernetesInfo:
         return row.label if row else ""
 
     def hints(self, hints: Iterable[pb.Hint]) -> list[pb.Hint]:
-        """Return copies of the hints that name claims instead of PersistentVolumes and mount pods.
+        """Return copies of the hints, reworded to name claims instead of PersistentVolumes and mount pods.
 
-        Hints that duplicate a finding are omitted.
+        Hints that duplicate one of `findings` are omitted.
         """
         labeled = []
         for hint in hints:
@@ -135,7 +137,10 @@ async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, d
 
 
 def limit_of(limit: pb.Limit) -> Limit:
-    """Convert a nearly full limit to a `Limit`. The usage is omitted, so that a cached survey stays valid as it changes."""
+    """Convert the servers' report of a nearly full limit to a `Limit`.
+
+    The exact usage is omitted, because limits are the key of cached surveys, and every change would cause a cache miss.
+    """
     lacks_bytes = limit.bytes_max > 0 and limit.bytes_max - limit.bytes <= min(_FREE_BYTES_MIN, limit.bytes_max // 100)
     lacks_inodes = 0 < limit.inodes_max <= limit.inodes
     shares = [

@@ -50,7 +50,7 @@ class Login:
     looks_only: bool = False
     grants: tuple[Grant, ...] = ()  # cached, and used only to decide what pages offer; the servers enforce access
     key: str = field(default_factory=secrets.token_urlsafe, repr=False)  # in the cookie
-    form_key: str = field(default_factory=secrets.token_urlsafe, repr=False)  # in each form, against forged requests
+    form_key: str = field(default_factory=secrets.token_urlsafe, repr=False)  # the CSRF token in each form
 
 
 class Logins:
@@ -82,7 +82,7 @@ class Logins:
         return Login(holder.name, token, holder.expires_s, holder.looks_only)
 
     def add(self, login: Login) -> None:
-        """Store a login, and drop the expired ones. A name with too many logins loses its oldest."""
+        """Store a login, and drop the expired ones. If an identity has too many logins, its oldest is dropped too."""
         live = [entry for entry in (*self._by_key.values(), login) if self._clock() < entry.expires_s]
         surplus = [entry.key for entry in live if entry.name == login.name][:-PER_NAME_MAX]
         self._by_key = {entry.key: entry for entry in live if entry.key not in surplus}

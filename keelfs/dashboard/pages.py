@@ -34,7 +34,7 @@ QUOTAS_SHOWN: Final = 200
 DIFFERENCES_SHOWN: Final = 1000
 SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 86400}
 SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
-_GAP_S: Final = 35.0  # the leader's periods are 20 s apart
+_GAP_S: Final = 35.0  # a chart's line breaks at longer gaps; the leader's samples are 20 s apart
 _SHORT_SPAN_S: Final = 600  # the time span of the charts while the leader is new
 _YEAR_S: Final = 365 * 86400
 _PAGE_MAX: Final = 1_000_000
@@ -183,7 +183,8 @@ async def usage(visit: Visit) -> TemplateContext:
     if not (name := context["volume"]):
         return context
     path = visit.path(name)
-    await visit.ask(questions.SPACE, name, path)  # the visitor may have lost access since the scan
+    # Check access with a cheap question, because the visitor may have lost it since the scan was cached.
+    await visit.ask(questions.SPACE, name, path)
     charts = await visit.attempt(questions.USAGE, name, path)
     history = await visit.attempt(questions.HISTORY, name, _YEAR_S) if visit.has(_OPERATOR) else None
     if isinstance(history, activity_pb2.HistoryReply) and len(history.samples) > 1:
@@ -236,7 +237,8 @@ async def trash(visit: Visit) -> TemplateContext:
 
 
 async def snapshots(visit: Visit) -> TemplateContext:
-    context = await _volume_choice(visit) | {"live": False}  # counting and comparing cost too much to repeat them
+    # Do not refresh this page automatically, because counting and comparing snapshots is expensive.
+    context = await _volume_choice(visit) | {"live": False}
     if not (name := context["volume"]):
         return context
     path, old, new = visit.path(name), visit.query.raw("old"), visit.query.raw("new")
@@ -271,7 +273,8 @@ async def mirrors(visit: Visit) -> TemplateContext:
 
 
 async def changelog(visit: Visit) -> TemplateContext:
-    if name := visit.query.text("volume"):  # among thousands of volumes, the list takes as long as the search
+    # Run both in parallel: with thousands of volumes, listing them takes as long as the search.
+    if name := visit.query.text("volume"):
         context, changes = await asyncio.gather(_volume_choice(visit), _changes(visit, name))
     else:
         context = await _volume_choice(visit)

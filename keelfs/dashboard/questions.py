@@ -65,7 +65,8 @@ def _health(access: VisitorAccess) -> cluster_view.ClusterView:
     try:
         view = cluster_view.query_all_groups(access.clients.addresses, connect, access.clients.groups)
     except ClientError:
-        if refusals:  # the original error has no errno, so the cluster would count as unreachable
+        # Raise the refusal itself. The caught error has no errno, so the cluster would count as unreachable.
+        if refusals:
             raise refusals[0] from None
         raise
     if len(view.nodes) > 1:
@@ -86,7 +87,7 @@ def _mount(client: AdminClient | Leaders, session: int) -> Any:
 
 
 def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
-    """The status of the Raft group whose mirroring is worst. Each group follows its source by itself."""
+    """Return the worst mirror status among the Raft groups, each of which follows its source independently."""
     gathered = leaders.ask(AdminClient.mirror_status)
     worst = max(gathered.value.values(), key=lambda status: (len(list(mirror_health.at_mirror(status))), status.lag_ms))
     return Gathered(worst, gathered.missing)

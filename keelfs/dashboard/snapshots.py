@@ -25,7 +25,7 @@ _DIFF_READS: Final = 200
 class SnapshotList(NamedTuple):
     snapshots: list[SnapshotDetails]
     schedule: dict[str, int]
-    overdue: str  # why the schedule fails
+    overdue: str  # why scheduled snapshots are failing, if they are
 
 
 class AdminDirectory:

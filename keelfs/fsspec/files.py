@@ -82,7 +82,10 @@ class KeelReader(io.BufferedReader):
         self.fs, self.path, self.size = fs, path, size
 
     def read_buffer(self, size: int) -> Any:
-        """Read into pyarrow's pool, which saves the page faults of a new `bytes`. pyarrow prefers this to `read`."""
+        """Read into a buffer from pyarrow's memory pool, which avoids the page faults of a new `bytes`.
+
+        pyarrow calls this method instead of `read` if a file has it.
+        """
         import pyarrow
 
         buffer = pyarrow.allocate_buffer(size)
@@ -102,7 +105,10 @@ def _reopen(fs: AbstractFileSystem, path: str, position: int) -> KeelReader:
 
 
 class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no types
-    """A reader for `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
+    """A reader for fsspec's `blockcache::`.
+
+    `blockcache::` replaces the attribute `cache` with a sparse local file, and tracks the cached blocks in a set.
+    """
 
     def __init__(self, reader: KeelReader, block_size: int | None, size: int | None) -> None:
         """Wrap a reader. `size` is the size of the local cache file, if there is one."""
@@ -127,7 +133,8 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
         blocks = getattr(self.cache, "blocks", None)
         if blocks is None:
             return cast("bytes", super().read(length))
-        self.cache.multi_fetcher = None  # it opens the file for each read, which prevents read-ahead, and it hides errors
+        # Disable fsspec's multi-range fetcher. It hides errors, and reopens the file for each read, which prevents read-ahead.
+        self.cache.multi_fetcher = None
         missing = set(range(self.loc // self.blocksize, (self.loc + length) // self.blocksize + 1)) - blocks
         try:
             data: bytes = super().read(length)

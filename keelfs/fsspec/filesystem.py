@@ -97,7 +97,10 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     @property
     def _intrans(self) -> bool:
-        """Whether this process is in a transaction. A forked child is not: its parent would never commit its files."""
+        """Whether this process is in a transaction.
+
+        A forked child does not inherit the transaction, because the parent would never commit the child's files.
+        """
         return self._transacting == os.getpid()
 
     @_intrans.setter
@@ -339,7 +342,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     def _with_transaction(self, options: dict[str, Any]) -> dict[str, Any]:
         """Add the current transaction to a call's options.
 
-        The call can outlast the transaction, because fsspec lets it continue after Ctrl-C.
+        The transaction is captured now because the call can outlast it: fsspec lets the call continue after Ctrl-C.
         """
         return {"transaction": self._current_transaction()} | options
 
@@ -355,7 +358,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         options = self._with_transaction(options)
         paths = await patterns.pairs(self._names, path1, self._names, path2, recursive, options.get("maxdepth"))
         if "plan" not in options and (recursive or isinstance(paths[0], list)):
-            # fsspec copies all at once, so a file would create its directory with the default permissions.
+            # Copy the directories first. fsspec copies everything concurrently, so the copy of a file could otherwise create
+            # its parent with the default permissions.
             plan: list[_Move] = []
             await super()._copy(*paths, recursive, *arguments, plan=plan, **options)
             for target, source in sorted((pair.target, pair.source) for pair in plan if pair.info["type"] == "directory"):
@@ -434,7 +438,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     callback.relative_update(await file.write(data))
 
     async def _cp_file(self, path1: str, path2: str, plan: list[_Move] | None = None, **options: Any) -> None:
-        """Copy a file or create a directory. With a `plan`, only add the pair to it."""
+        """Copy a file or create a directory. If `plan` is given, copy nothing, and append the source and target to `plan`."""
         transaction, info = self._with_transaction(options)["transaction"], await self._info(path1)
         if plan is not None:
             plan.append(_Move(info["name"], self._strip_protocol(path2), info))
@@ -524,7 +528,11 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         runner().call(partial(self._remove_moved, plan, has_all=maxdepth is None))
 
     async def _remove_moved(self, plan: list[_Move], *, has_all: bool) -> None:
-        """Remove a move's sources. With `has_all`, a directory that is left non-empty and holds no target is an error."""
+        """Remove the sources of a move after they have been copied.
+
+        Directories that contain a target are kept. `has_all` means that the plan covers whole trees. Any other non-empty
+        directory is then an error, instead of being kept.
+        """
         # Make the copies durable first. They may use another connection or volume, so otherwise a crash could lose both a
         # source and its copy.
         for volume in {(await self._volumes.top(move.target, changes=True)).volume for move in plan}:
@@ -581,7 +589,10 @@ def _check_move(plan: list[_Move]) -> None:
 
 
 def _info_of(path: str, status: os.stat_result, is_link: bool) -> Info:
-    """A file's details for fsspec. Hugging Face datasets keeps its copy for as long as `etag` stays the same."""
+    """Return a file's details for fsspec.
+
+    Hugging Face's `datasets` library reuses its cached copy of a file for as long as `etag` stays the same.
+    """
     return {
         "name": path,
         "size": status.st_size,
@@ -599,7 +610,7 @@ def _info_of(path: str, status: os.stat_result, is_link: bool) -> Info:
 def _must_write_in_place(target: Any, directory: str) -> bool:
     """Return whether a download must write into an existing file instead of replacing it.
 
-    This includes empty files, which the caller may have open, as with NamedTemporaryFile.
+    An empty file is also written in place, because the caller may have it open, as with NamedTemporaryFile.
     """
     try:
         status = os.lstat(target)

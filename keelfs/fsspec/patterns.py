@@ -44,7 +44,7 @@ async def split(names: GlobSource, path: str) -> tuple[str, str]:
     """Split a path into its literal prefix and the pattern below it. The pattern is "" if the whole path is literal."""
     parts = path.split("/")
     for index, part in enumerate(parts):
-        is_host = not index  # an IPv6 address has brackets
+        is_host = not index  # the host is never a pattern, although an IPv6 address has brackets
         if has_magic(part) and not is_host and not await names.lexists("/".join(parts[: index + 1])):
             return "/".join(parts[:index]) or "/", "/".join(parts[index:])
     return path, ""

@@ -1,6 +1,8 @@
-"""Reads safetensors files by URL, with the interface of the library's `safe_open` (without slices), which needs a local file.
+"""Reads safetensors files by URL.
 
-A file is 8 bytes with the length of a JSON header, that header, and the data of the tensors. This module needs numpy.
+The interface is that of `safetensors.safe_open`, without slices. The original works only on local files.
+
+A file consists of an 8-byte header length, a JSON header, and the data of the tensors. This module needs numpy.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from keelfs.api.runner import runner
 from keelfs.fsspec.filesystem import KeelFileSystem
 
 _LENGTH_BYTES: Final = 8
-_HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
+_HEADER_BYTES_MAX: Final = 100_000_000  # the same limit as in the safetensors library
 #: Tensors are read in parts, in the order of the file. So the client sees one stream, and reads ahead of it.
 _PART_BYTES: Final = 16 << 20
 _CONCURRENCY: Final = 4  # parts at a time
 _MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
-#: The format's types by their names in numpy and torch.
+#: Maps each safetensors type to its name in numpy and torch.
 _DTYPES: Final = {
     **{f"{letter}{bits}": f"{name}{bits}" for letter, name in (("I", "int"), ("U", "uint")) for bits in (8, 16, 32, 64)},
     **{f"F{bits}": f"float{bits}" for bits in (16, 32, 64)},
@@ -60,7 +62,8 @@ class TensorFile:
             raise ValueError(f"{self._url} is damaged, or not a safetensors file: {error}") from None
 
     async def _read_header(self) -> tuple[dict[str, str] | None, dict[str, _Tensor]]:
-        # A first read at offset 0 would count as sequential, and wait for a whole block.
+        # Start at offset 1, and read byte 0 afterwards. A first read at offset 0 would count as sequential, and wait for a
+        # whole block.
         size, rest = (await self._file.stat()).st_size, await self._file.pread(_LENGTH_BYTES - 1, 1)
         length = int.from_bytes(await self._file.read(1) + rest, "little")
         if length > _HEADER_BYTES_MAX:

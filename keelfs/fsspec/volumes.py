@@ -1,7 +1,8 @@
 """Finds the connection that serves an fsspec path: host[:port]/volume/path, with literal names.
 
-A path does not say where its grant begins, so the servers are asked once for each grant. File systems with the same options
-share their connections, because fsspec makes one for each thread and each library.
+There is one connection per grant. A path does not show where its granted directory begins, so the servers are asked once for
+each grant. File system instances with the same options share their connections, because fsspec creates an instance for each
+thread and each library.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Top(NamedTuple):
     read_write: bool
 
     def inner(self, path: str) -> str:
-        """The path in `volume`."""
+        """Convert an fsspec path to a path in `volume`."""
         return path.removeprefix(self.path) or "/"
 
 
@@ -54,7 +55,7 @@ class Volumes:
             raise with_urls(error, top) from None
 
     async def top(self, path: str, *, changes: bool = False) -> Top:
-        """Return the Top that covers a path. With `changes`, prefer a writable one.
+        """Return the granted directory that covers a path. With `changes`, prefer a writable grant.
 
         Raises OSError, or ValueError if the path names no volume.
         """

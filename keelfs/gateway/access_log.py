@@ -27,7 +27,7 @@ WAITING_LINES_MAX: Final = 10_000
 _CLOSE_S: Final = 2.0
 _METHOD_MAX: Final = 16
 _PATH_MAX: Final = 3300  # a bucket and the longest key of S3, with each byte escaped
-#: A client that escapes the `?` of a presigned URL moves the signature into the path.
+#: Matches secrets that must be cut from a logged path. They end up there if a client escapes the `?` of a presigned URL.
 _SIGNED: Final = re.compile(r"(signature|x-amz-credential|x-amz-security-token)(=|%(25)*3d).*", re.IGNORECASE | re.DOTALL)
 
 _log = get_logger(__name__)
@@ -43,7 +43,7 @@ def line_of(exchange: Exchange, now_s: float) -> bytes:
         "key": notes.key,
         "method": scope["method"][:_METHOD_MAX],
         "operation": notes.operation,
-        "path": _SIGNED.sub(r"\1", path) if path.startswith("/") else "",  # a whole URL can have a password
+        "path": _SIGNED.sub(r"\1", path) if path.startswith("/") else "",  # a full URL could contain a password
         "status": exchange.status,
         "error": notes.error,
         "complete": exchange.is_complete,
@@ -101,7 +101,7 @@ class AccessLog:
 
     def _write(self, text: bytes) -> None:
         try:
-            with contextlib.suppress(OSError):  # the old file is better than none
+            with contextlib.suppress(OSError):  # if reopening fails, keep writing to the old file
                 self._follow_rotation()
             if self._has_partial_line:  # a full disk has truncated the last line
                 os.write(self._fd, b"\n")

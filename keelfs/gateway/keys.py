@@ -25,7 +25,7 @@ class AccessKey:
     name: str
     secret: str = field(repr=False)
     directory: str = ""  # below the gateway's URL
-    bucket: str = ""  # S3: the directory is one bucket of this name, instead of holding buckets
+    bucket: str = ""  # S3: serve the directory as one bucket of this name, instead of its subdirectories as buckets
     tls_cert: str = ""
     tls_key: str = ""
     token_file: str = ""

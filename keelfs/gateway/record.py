@@ -30,7 +30,7 @@ _NAME: Final = re.compile(rf"{'|'.join(STANDARD)}|({META}|{CHECKSUM})[-!#$%&'*+.
 _VALUE: Final = re.compile(r"([!-~\x80-\xff]([\t -~\x80-\xff]*[!-~\x80-\xff])?)?")
 _ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 PARTS_MAX: Final = 10_000
-_RUNS_MAX: Final = 2000  # so that the attribute has room for them, and for the headers
+_RUNS_MAX: Final = 2000  # more (size, count) pairs might not fit in the extended attribute with the headers
 
 #: The run-length encoded part sizes of a multipart upload, as pairs of (size, count).
 Parts = tuple[tuple[int, int], ...]
@@ -41,7 +41,7 @@ class ObjectRecord:
     etag: str  # without quotes
     headers: dict[str, str] = field(default_factory=dict)
     upload: str = ""  # the multipart upload that made the file
-    parts: Parts = ()  # none: the object counts as one part
+    parts: Parts = ()  # if empty, the object counts as one part
 
     def encode(self, attr: Attr) -> bytes:
         fields = {"version": data_version_of(attr), "etag": self.etag, "headers": self.headers, "upload": self.upload}

@@ -140,7 +140,8 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         names = {name for name, _ in scope["headers"]}
-        must_close = bool(names & {b"expect", b"transfer-encoding"})  # unless the application asks for the body
+        # Close the connection after the response, unless the application reads the body.
+        must_close = bool(names & {b"expect", b"transfer-encoding"})
 
         async def receive_in_time() -> Message:
             nonlocal must_close
@@ -161,7 +162,8 @@ def _guarded(app: ASGIApp) -> ASGIApp:
                     *(header for header in message["headers"] if header[0] != b"connection"),
                     (b"connection", b"close"),
                 ]
-            if not is_gone(scope):  # uvicorn may not know it yet, and would complain of a short body
+            # Uvicorn may not have noticed the disconnect yet, and would complain about a short body.
+            if not is_gone(scope):
                 await send(message)
 
         header_bytes = sum(len(name) + len(value) for name, value in scope["headers"])
@@ -183,7 +185,10 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 def configure(
     app: ASGIApp, cert: Path | None, key: Path | None, observing: Callable[[ASGIApp], ASGIApp] = lambda app: app
 ) -> uvicorn.Config:
-    """Configure uvicorn, for HTTPS if given a certificate. `observing` also sees refused requests. Raises ClientError."""
+    """Configure uvicorn, for HTTPS if given a certificate. Raises ClientError.
+
+    `observing` is the outermost middleware, so it also sees the requests that the limits refuse.
+    """
     descriptor_limit.raise_limit(CONNECTIONS_MAX)
     config = http_config(observing(_guarded(app)), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)

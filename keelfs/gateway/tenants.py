@@ -45,7 +45,7 @@ State = TypeVar("State", bound=Expiring)
 
 
 class KeyTenant(Generic[State]):
-    """The connection of one access key. `State` is what a protocol keeps for it."""
+    """The cluster connection of one access key. `State` is the type of the S3 or WebDAV state that is kept for the key."""
 
     def __init__(self, key: AccessKey, connect: Connect, state_of: Callable[[Tree], State]) -> None:
         self.key = key
@@ -155,7 +155,10 @@ class Tenants(Generic[State]):
                 self._tenants[key.name] = KeyTenant(key, self._connect, self._state_of)
 
     async def _reload(self) -> None:
-        """Read the keys, and apply them if two reads agree. A file that is being written can be valid, but incomplete."""
+        """Reread the key file, and apply it once two consecutive reads agree.
+
+        A single read is not enough, because a file that is being written can be valid but incomplete.
+        """
         before, self._last_read = self._last_read, await asyncio.to_thread(read_keys, self._path)
         if self._last_read == before:
             self._apply_keys(before)

@@ -22,10 +22,10 @@ _NOTES: Final = "notes"
 class RequestNotes:
     """Details that the protocol handler records about a request, for the metrics and the access log."""
 
-    operation: str = "other"  # becomes a label, so it is one of a few fixed names
+    operation: str = "other"  # used as a metric label, so it must be one of a few fixed names
     key: str = ""  # set only after authentication, because an unknown name could be a mistyped secret
     request_id: str = ""
-    error: str = ""  # S3's code
+    error: str = ""  # the S3 error code
 
 
 @dataclass(slots=True)
@@ -83,7 +83,8 @@ class Traffic:
                     count = 0 if length == 0 else len(message.get("body", b""))
                     exchange.sent_bytes += count
                     self.sent_bytes += count
-                    # A client that has all the bytes may leave before the last, empty message.
+                    # If the length is known, go by the byte count: a client that has all the bytes may disconnect before the
+                    # final, empty message.
                     is_last = "status" not in message and not message.get("more_body")
                     exchange.is_complete = is_last if length is None else exchange.sent_bytes == length
                 await send(message)
@@ -92,7 +93,7 @@ class Traffic:
             try:
                 await app(scope, receive_counting, send_counting)
             except Exception:
-                exchange.status = exchange.status or 500  # as uvicorn answers
+                exchange.status = exchange.status or 500  # uvicorn responds with 500 to an unhandled error
                 raise
             finally:
                 exchange.seconds = time.monotonic() - began_s

@@ -1,4 +1,4 @@
-"""The files and directories of one access key, as both protocols use them.
+"""The files and directories of one access key, as the S3 and WebDAV gateways use them.
 
 - Only regular files and directories with UTF-8 names exist here. No symbolic link is followed, so no path leads outside.
 - A new file has no name until it is complete. If the gateway dies, the servers remove the file when its session ends.
@@ -46,12 +46,14 @@ if TYPE_CHECKING:
 
 #: The names from the key's directory down to a file.
 Names = tuple[bytes, ...]
-#: Gets the file that is about to be replaced or removed, or None, and raises to prevent that.
+#: A precondition. It is called with the file that is about to be replaced or removed, or with None, and raises to prevent the
+#: change.
 Condition = Callable[[Attr | None], Awaitable[None]]
 
 _log = get_logger(__name__)
 
-STAGED_S: Final = 60  # a temporary name of `link_over` that is older than this was left by a crash
+# `link_over` replaces a file by way of a temporary name. A temporary name that is older than this was left by a crash.
+STAGED_S: Final = 60
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 #: The types of entries that a gateway shows.
@@ -100,7 +102,7 @@ class GatewayFile(FileHandle):
         self.size += len(data)
 
     async def append_from(self, source: GatewayFile, start: int, stop: int) -> None:
-        """Share the blocks of a range. Only if the servers refuse that, copy the bytes."""
+        """Append a range of `source` by sharing its blocks. Copy the bytes only if the servers refuse to share them."""
         try:
             if await self.share(self.size, source, start, stop - start, self._caller) < stop - start:
                 raise FsError(errno.ESTALE, "the file was shortened while it was copied")
@@ -117,7 +119,9 @@ class GatewayFile(FileHandle):
         self.attr = await self.getattr()
 
     async def lock(self) -> None:
-        """Lock the file's last possible byte, where the lock hinders few programs. EAGAIN if it is locked."""
+        """Lock the file's last possible byte, which rarely conflicts with the locks of programs. Raises EAGAIN on a
+        conflict.
+        """
         lock_range = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
         await result_of(self.files.locks.setlk(self.ino, self.fh, lock_range, wait=False))
 
@@ -183,7 +187,7 @@ class Tree:
         return await result_of(self._files.names.lookup(parent.ino, name, self._caller))
 
     async def names(self, directory: Attr) -> NameOrder:
-        """A directory's names in order, to pass to `first`."""
+        """Return a cursor over a directory's names in order, to pass to `first`."""
         await self._paths.require(directory, os.R_OK)
         return NameOrder(self._paths, directory.ino)
 
@@ -223,7 +227,10 @@ class Tree:
         return {name: attr for name, attr in attrs.items() if attr is not None}
 
     async def _sweep(self, directory: Attr, name: bytes) -> None:
-        """Remove a stale temporary name that `link_over` has left behind. If its client was only slow, its rename fails."""
+        """Remove a temporary name that `link_over` has left behind, if it is older than STAGED_S.
+
+        If the client that created the name was only slow, that client's rename then fails.
+        """
         with contextlib.suppress(FsError):
             attr = await self._look_up(directory, name)
             if attr is not None and self._meta.time.now_ns() / 1e9 - attr.fields.ctime_s > STAGED_S:

@@ -1,7 +1,7 @@
 """Answers `GET /metrics` on the event loop of a process. It also answers `GET /live` and `GET /ready`, for probes without TLS.
 
-The HTTP server of prometheus-client starts a thread for every connection, without a limit, and would read state that belongs to
-the event loop. This one has the limits of the other ports.
+The HTTP server of prometheus-client is not used, because it starts a thread for every connection, without a limit, and those
+threads would read state that belongs to the event loop. This server limits its connections as KeelFS's other ports do.
 """
 
 from __future__ import annotations
@@ -87,7 +87,11 @@ async def serving_in_client(address: str, metrics: Sequence[MetricGroup[Source, 
 
 
 class _Scrape(asyncio.Protocol):
-    """Serves one request. The connection remains an `Opening`, so newer connections can displace it while it is idle."""
+    """Serves one HTTP request.
+
+    The listener keeps counting the connection as not yet established (an `Opening`), so that newer connections can displace it
+    while it is idle.
+    """
 
     def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]], is_ready: Callable[[], bool]) -> None:
         self._is_ready = is_ready

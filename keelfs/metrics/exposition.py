@@ -1,4 +1,7 @@
-"""Writes metrics in the text format of Prometheus, in short steps: a leader with 100 busy volumes has 50,000 lines."""
+"""Writes metrics in the text format of Prometheus.
+
+The work yields to the event loop often, because the output of a leader with 100 busy volumes has 50,000 lines.
+"""
 
 from __future__ import annotations
 

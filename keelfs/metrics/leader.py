@@ -74,8 +74,8 @@ async def _leader(server: Server) -> _Leader | None:
 def _recalls(leader: _Leader) -> int | None:
     """Return the total number of recalls while this node has led.
 
-    Returns None once the current leadership has ended, because its recalls are then part of `earlier_recalls` and would count
-    twice.
+    Returns None if the node has stopped leading during this scrape. The recalls of that leadership have then been added to
+    `earlier_recalls`, and would count twice.
     """
     return leader.resources.totals.earlier_recalls + leader.state.leases.recalled if not leader.state.has_ended else None
 
@@ -183,7 +183,8 @@ async def _volumes(server: Server) -> _Figures | None:
     async for volume in paced([volume for volume in reads.volumes(server.store) if not volume.destroyed]):
         label = labels.get(volume.id, OTHER)
         for name, value in _figures(server, volume).items():
-            if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without a capacity
+            # OTHER merges many volumes. A sum of their capacities would mislead, because it leaves out the unlimited ones.
+            if name != "capacity" or label != OTHER:
                 figures[name][label].append(value)
         if backups is not None and isinstance(state, LeaderState) and volume.is_live:
             protection = _protection(state, volume, backups, mirrors)
@@ -210,12 +211,12 @@ def _figures(server: Server, volume: Volume) -> dict[str, float]:
         if settings.capacity_bytes:
             figures["capacity"] = settings.capacity_bytes
     except (FsError, CorruptState, ValueError, TypeError, AttributeError):
-        pass  # destroyed meanwhile, or its ledger or settings are damaged
+        pass  # the volume was destroyed meanwhile, or its ledger or settings are damaged
     return figures
 
 
 def _backups(server: Server) -> admin_pb2.BackupStatus | None:
-    """The status of the backups at a leader. None at a mirror, whose source makes them."""
+    """Return the status of the backups if this node leads. None on a mirror, because its source makes the backups."""
     state = server.leader_state
     return backup_admin.status_of(server.resources, state) if isinstance(state, LeaderState) and state.owns_data() else None
 
@@ -368,7 +369,7 @@ CATALOG: Final[MetricGroup[Server, Catalog]] = MetricGroup(
 class _Mirror(NamedTuple):
     lag_s: float
     is_halted: bool
-    copying: Mapping[str, Any]  # empty without a store of its own
+    copying: Mapping[str, Any]  # the status of the data copy; empty if the mirror has no store of its own
     is_whole: bool
 
 

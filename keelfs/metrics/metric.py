@@ -39,10 +39,10 @@ class Metric(Generic[Facts]):
 
 @dataclass(frozen=True, slots=True)
 class MetricGroup(Generic[Source, Facts]):
-    """Metrics that are read from the same facts.
+    """Metrics that are computed from the same collected data, called the facts.
 
-    `collect` collects the facts once per scrape. If it returns None, the metrics are absent. Other tasks may run between two
-    metrics.
+    `collect` gathers the facts once per scrape. If it returns None, the metrics are absent. Other tasks may run between reading
+    one metric and the next.
     """
 
     collect: Callable[[Source], Facts | Awaitable[Facts | None] | None]

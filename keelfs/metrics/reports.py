@@ -1,4 +1,7 @@
-"""The metrics in a MountReport: `keelfs_mount_*` of one mount, and `keelfs_mounts_*`, the leader's sums by volume."""
+"""The metrics that come from a MountReport.
+
+A mount exports its own as `keelfs_mount_*`. The leader exports their sums by volume as `keelfs_mounts_*`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ _GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting", "cache_b
 
 
 def _from_zero(counters: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
-    """The counters, with 0 for missing ones. Prometheus' increase() misses the first event of a new series."""
+    """Return the named counters, with 0 for the missing ones.
+
+    A series must start at 0, or Prometheus' increase() would miss its first event.
+    """
     return {name: counters.get(name, 0) for name in names}
 
 

@@ -49,7 +49,7 @@ _log = get_logger(__name__)
 @contextlib.asynccontextmanager
 async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
     """Trace the operations that take at least `from_s`. Raises ClientError."""
-    quiet_library("opentelemetry")  # it logs every attempt; _Exporter logs the first
+    quiet_library("opentelemetry")  # the library logs every failed attempt; _Exporter logs only the first
     attributes = {
         "service.name": "keelfs-mount",
         "service.version": __version__,

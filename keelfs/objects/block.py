@@ -13,8 +13,9 @@ refuse unknown flags. docs/internals/objects.md describes the format, too.
 Code that only moves objects needs no key: it uses `check`, `object_bytes_max` and `is_length`. Code that needs the payload uses
 the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
-Checksums and keys do not stop a member of a cache group from forging an object. A block's digest in the metadata does: it is
-the SHA-256 of the object's hashes and trailer. Each stored segment has a BLAKE3 hash. Computing them needs no key.
+Checksums and keys do not stop a member of a cache group from forging an object, but the block digest in the metadata does. Each
+stored segment has a BLAKE3 hash, and the digest is the SHA-256 of these hashes and the trailer. Computing the hashes and the
+digest needs no key.
 
 Only this module encodes and decodes the format. It does no I/O, and the libraries that it calls release the interpreter lock.
 """
@@ -49,22 +50,22 @@ MAGIC: Final = b"KEELBLK\n"
 REFERENCE_VERSION: Final = 4
 REFERENCE_BYTES: Final = 3000
 
-#: First half of the SHA-256 of the writing volume's uuid, slice, block.
+#: The fields: the first 16 bytes of the SHA-256 of the writing volume's uuid, the slice number, and the block number.
 IDENTITY: Final = struct.Struct("<16sQI")
 #: The last bytes of an object of any version: magic, version, flags, log2 of the segment size, kind of hash, bytes of the
 #: stored segments, bytes of the payload, CRC32C.
 FOOTER: Final = struct.Struct("<8sBBBBIII")
 _SEGMENT_LOG2: Final = 16
 _CRC_BYTES: Final = 4
-_METHODS: Final = (Compression.NONE, Compression.LZ4, Compression.ZSTD)  # by the two lowest flags
+_METHODS: Final = (Compression.NONE, Compression.LZ4, Compression.ZSTD)  # indexed by the two lowest flag bits
 _ENCRYPTED: Final = 4
 _FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
 #: After a segment that does not shrink, this many are stored without trying to compress them. Model weights and media rarely
 #: shrink.
 _SKIPPED: Final = 7
-#: The size of the caches of the length functions. Even a small read calls several of them.
+#: The number of results that each length function below caches. They are cached because even a small read calls several.
 _SIZES_MAX: Final = 64
-#: The footer's number for the only kind of hash.
+#: The footer's code for BLAKE3, the only supported kind of hash.
 _BLAKE3: Final = 1
 
 #: Returns the function that computes the CRC of two concatenated pieces from their CRCs and the length of the second.
@@ -79,7 +80,7 @@ class BlockId(NamedTuple):
     """Identifies the block in an object. It stays the same in all copies of the object, in any store and for any volume."""
 
     volume: str  # the uuid of the volume that wrote it
-    slice: int  # its number in that volume, without an origin
+    slice: int  # the slice's number in that volume, without the origin bits (layout.py)
     number: int  # of the block in the slice
     size: int  # of the payload
 
@@ -288,7 +289,8 @@ def verify(trailer: Trailer, first: int, count: int, data: Buffer) -> memoryview
     view, (start, length) = memoryview(data), segment_range(trailer, first, count)
     if len(view) != length:
         raise BlockCorrupt(f"{len(view)} bytes instead of {length} at {start}")
-    if trailer.cipher is None:  # an authentication tag proves more than the checksum
+    # Encrypted segments need no CRC check, because decryption verifies their authentication tags.
+    if trailer.cipher is None:
         _check_run(trailer, first, count, view)
     return _payload(trailer, first, count, view)
 

@@ -30,15 +30,16 @@ class Codec:
     The methods are thread-safe. They raise BlockCorrupt, or FsError (ENOKEY) if this process lacks the block's key.
     """
 
-    compression: Compression | None = None  # of new objects; None if the volume never had any
-    data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
-    key_by_id: Callable[[str], bytes] | None = None  # the same keys, for inline data
+    compression: Compression | None = None  # for new objects; None if the volume has never used compression
+    # Set only for an encrypted volume. Returns a block's data key, or None for a plain block.
+    data_key: Callable[[BlockId], bytes | None] | None = None
+    key_by_id: Callable[[str], bytes] | None = None  # returns a data key by its ID, for inline data
     newest_key_id: str = ""
     lacks_key: bool = False  # the last attempt to get a new key has failed
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the volume is encrypted. If so, no payload may be written to a disk."""
+        """Whether the volume is encrypted. If so, no plaintext may be written to a disk."""
         return self.data_key is not None
 
     def is_plain(self, block_id: BlockId) -> bool:

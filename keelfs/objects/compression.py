@@ -33,7 +33,7 @@ _zstd: Final = _Zstd()
 
 
 def _unpack_zstd(data: Buffer, size: int) -> bytes:
-    # The library allocates as many bytes as the frame announces.
+    # Check the size first, because the library allocates as many bytes as the frame announces.
     return _zstd.unpacker.decompress(data) if zstandard.frame_content_size(data) == size else b""
 
 

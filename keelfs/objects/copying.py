@@ -16,7 +16,7 @@ class CopyOutcome(enum.Enum):
     COPIED = "copied"
     THERE = "there"  # the target already had it
     MISSING = "missing"  # the source does not have it any more
-    ARCHIVED = "archived"  # a copy must be recalled before it can be read
+    ARCHIVED = "archived"  # the source's or the target's object is in an archive class, and cannot be read
     DAMAGED = "damaged"  # the source's copy is damaged; nothing was copied
 
 

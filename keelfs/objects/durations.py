@@ -25,7 +25,7 @@ def messages(histograms: Mapping[str, Durations]) -> dict[str, report_pb2.Latenc
 
 
 class Waits:
-    """The transfers that are under way, each with all its retries. For the event loop only."""
+    """Times the transfers in progress, including their retries. Use it only on the event loop."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -68,7 +68,8 @@ class StoreMeter:
         try:
             result = call()
         except ObjectStoreError as error:
-            if not isinstance(error, UrlNeeded) or error.__cause__ is not None:  # otherwise nothing was sent
+            # A UrlNeeded without a cause means that no request was sent, so it does not count as an attempt.
+            if not isinstance(error, UrlNeeded) or error.__cause__ is not None:
                 self._count(operation, began_s, failed=not isinstance(error, ObjectMissing | ObjectArchived))
             raise
         self._count(operation, began_s, failed=False)

@@ -22,8 +22,9 @@ _NEVER: Final = 1 << ORIGIN_SHIFT
 class DataKey:
     """A wrapped data key.
 
-    `first` maps the uuid of a writing volume to the first slice that uses the key. The metadata service replaces None with its
-    next slice number. A volume that is not listed was loaded from a dump later, and has always used the key.
+    `first` maps the uuid of each volume that wrote slices to the first slice number that uses this key. In a new key the number
+    is None, and the metadata service fills in its next slice number. A volume that is missing from `first` was loaded from a
+    dump after the key was added, so the key applies from its first slice.
     """
 
     id: str
@@ -35,7 +36,8 @@ class DataKey:
 class Encryption:
     """A volume's encryption setting.
 
-    `serial` lets only one of two concurrent changes take effect. `key_id` is the ID of the volume key.
+    `serial` grows with each change, so that only one of two concurrent changes takes effect. `key_id` is the ID of the volume
+    key.
     """
 
     serial: int = 0
@@ -70,7 +72,7 @@ class Encryption:
     def key_of(self, volume: str, slice_id: int) -> DataKey | None:
         """Return the data key of a slice that the volume with this uuid wrote, or None if the slice is plain.
 
-        `slice_id` must not include an origin.
+        `slice_id` must not include the origin bits (layout.py).
         """
         return next((data_key for data_key in reversed(self.data_keys) if slice_id >= (data_key.first.get(volume) or 0)), None)
 

@@ -1,10 +1,11 @@
 """Garbage collection: finds objects that no file needs, and removes them.
 
-An object is garbage if, by its name, it belongs to a slice whose number was issued to a client, and this slice is in no file,
-is not queued for deletion, and cannot be committed by any open session. This state is final: slice numbers are issued only
-once, only the session to which a number was allocated can add its slice to a file, and only files that have the slice can share
-it. So it does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full
-argument.
+An object's name gives its slice. The object is garbage if that slice's number was issued to a client, and the slice is in no
+file, is not queued for deletion, and cannot be committed by any open session.
+
+Such a slice can never be used again: slice numbers are issued only once, only the session that was allocated a number can add
+that slice to a file, and a slice can be shared only from a file that already has it. So it does not matter what happens between
+reading the metadata and the removal. docs/internals/objects.md has the full argument.
 
 When in doubt, nothing is removed. The listing is read completely before the first removal, and any error aborts the collection.
 The metadata is read again after the listing, before anything is removed. Unknown objects are reported and left alone.
@@ -85,9 +86,11 @@ class NeededSlices(NamedTuple):
 
     used: SliceSet
     pending_deletions: SliceSet
-    allocated: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
+    allocated: Sequence[tuple[int, int]]  # the sessions' ranges of slice numbers as (first, last), sorted and disjoint
     next_slice: int  # numbers from here on were not issued yet
-    origin: int = 0  # if not 0, `kind` classifies the objects of this adopted origin, which gets no new slices
+    # If not 0, `kind` classifies the objects that the volume has adopted from this origin (layout.py). An origin gets no new
+    # slices.
+    origin: int = 0
     kept_below: int = 0  # see `is_kept`
 
     def joined(self, other: NeededSlices) -> NeededSlices:
@@ -225,7 +228,7 @@ def _classify(store: ObjectStore, volume: str, needed: NeededSlices, part: KeyRa
     for info in takewhile(lambda info: info.key <= part.last, listing) if part.last else listing:
         if (slice_id := slice_of(volume, info.key)) is not None:
             yield info, ObjectKind.LIVE if slice_id <= shared else needed.kind(slice_id)
-        elif not sharing.is_note(info.key):  # a note is not data: it records who uses the objects
+        elif not sharing.is_note(info.key):  # the notes of sharing.py only record who uses the objects, so skip them
             yield info, ObjectKind.UNKNOWN
     if not part.after and isinstance(store, Unfinished):
         for info in store.unfinished(f"{volume}/"):

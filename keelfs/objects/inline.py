@@ -43,5 +43,8 @@ def decrypt(stored: bytes, data_key: bytes) -> bytes | None:
 
 
 def _cipher(footer: bytes, data_key: bytes) -> Cipher:
-    """The cipher for a footer. Its key is derived: wrapping a random one, as for a block, is slow for so little data."""
+    """Return the cipher for a footer.
+
+    The cipher's key is derived from the footer. Wrapping a random key, as blocks do, would be too slow for so little data.
+    """
     return Cipher(hmac.digest(data_key, footer, "sha256"), b"")

@@ -1,8 +1,8 @@
 """Determines from a listing which slices are complete in a store.
 
-A slice's size determines the names of its objects, and these are adjacent in a listing. If the last block is short, the slice
-ends there, and recording it takes a few bits. If all blocks are full, their number is kept, to be compared with the size, which
-takes about 100 bytes.
+The objects of a slice are adjacent in a listing, and their names give the blocks' sizes. If the last listed block is short, the
+slice must end there, so a few bits suffice to record it as complete. If all listed blocks are full, later blocks may be
+missing. The block count is then stored, at about 100 bytes per slice, and `has` compares it with the slice's size.
 """
 
 from __future__ import annotations
@@ -43,5 +43,7 @@ class Inventory:
             self._full[slice_id] = last + 1
 
     def has(self, slice_id: int, size: int) -> bool:
-        """Whether the store has all objects of a slice of `size` bytes. `slice_id` must not include the origin."""
+        """Whether the store has all objects of a slice of `size` bytes. `slice_id` must not include the origin bits
+        (layout.py).
+        """
         return slice_id in self._complete or self._full.get(slice_id, 0) * self._block_bytes == size

@@ -26,7 +26,8 @@ COMMAND_S: Final = 30.0
 _TEXT_MAX: Final = 64 << 10
 _HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
-_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # 40 to 43, because a path collapses "//"
+# Matches a key that was given as a file name. Base64 may be shorter than 43 here, because normalizing a path collapses "//".
+_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")
 _PR_SET_DUMPABLE: Final = 4
 
 
@@ -106,7 +107,7 @@ class KeySource:
             raise KeyUnusable(f"cannot read the key file {self}: {error.strerror}") from error
 
     def _run_command(self) -> bytes:
-        """Run the key command, and return its output. Its own messages go to this process's standard error."""
+        """Run the key command, and return its standard output. Its standard error is passed through."""
         try:
             process = subprocess.run(
                 ["/bin/sh", "-c", self.command],

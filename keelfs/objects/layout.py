@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from keelfs.objects.block import BlockId
 from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
-#: The bits of a slice number at and above this position hold its origin (keelfs/core/model.py).
+#: The bits of a slice number at and above this position hold the slice's *origin* (keelfs/core/model.py). The origin is 0 for a
+#: volume's own slices. For slices that were loaded from a dump, it identifies the volume that wrote them.
 ORIGIN_SHIFT: Final = 48
 _pos: Final = attrgetter("pos")
 _BLOCK_KEY: Final = re.compile(r"([^/]+)/chunks/\d+/\d+/(\d{1,15})_(\d{1,9})_(\d{1,9})", re.ASCII)
@@ -130,7 +131,7 @@ class ObjectNames:
         return list(dict.fromkeys([self.prefix, *(origin.prefix for origin in self.origins.values() if origin.owned)]))
 
     def place(self, slice_id: int) -> tuple[Origin, int]:
-        """The origin of a slice, with its prefix, and the slice's number there. Raises ValueError for an unknown origin."""
+        """Return a slice's Origin, and the slice's number without the origin bits. Raises ValueError for an unknown origin."""
         number = slice_id >> ORIGIN_SHIFT
         origin = self.origins.get(number) if number else Origin(self.prefix, True)
         if origin is None:

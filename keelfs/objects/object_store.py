@@ -23,7 +23,7 @@ T = TypeVar("T")
 Keys = tuple[tuple[str, str], ...]
 #: Names a file with such variables, which is read again when it changes.
 KEYS_VARIABLE: Final = "KEELFS_STORE_KEYS_FILE"
-#: Directories that are searched for such a file for each bucket, named BUCKET.env.
+#: Directories that are searched for a bucket's own credentials file, BUCKET.env.
 KEYS_FOLDERS: Final = ("~/.config/keelfs/buckets", "/etc/keelfs/buckets")
 #: True within `without_retries`.
 caller_retries: Final = ContextVar("caller_retries", default=False)
@@ -61,7 +61,7 @@ class ObjectArchived(ObjectStoreError):
 
 
 class ObjectExists(ObjectStoreError):
-    """A store that cannot overwrite objects already has this key, with different data, which is in `contents`."""
+    """The key already exists with different data, in a store that cannot overwrite objects. `contents` is that data."""
 
     def __init__(self, key: str, contents: Buffer) -> None:
         super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
@@ -111,7 +111,7 @@ class ObjectInfo(NamedTuple):
     key: str
     size: int
     modified_s: float
-    is_archived: bool = False  # by its class; the store may have a restored copy
+    is_archived: bool = False  # in an archive class, even if the store has a readable restored copy
 
 
 class Availability(enum.Enum):
@@ -190,10 +190,10 @@ class SecondCopies(Protocol):
 
 @runtime_checkable
 class InPlaceReads(Protocol):
-    """Optional interface of stores that follow references (foreign/reference.py).
+    """Optional interface of stores that follow references to foreign objects (foreign/reference.py).
 
-    Their `get` follows a reference when it reads a whole block, but not when it reads a range, because a foreign object has no
-    trailer.
+    In such a store, `get` follows a reference only when it reads a whole block. It does not for a range, because a foreign
+    object has no trailer.
     """
 
     def read_in_place(self, key: str, start: int, length: int, *, query_store: bool) -> Buffer | None:
@@ -211,12 +211,18 @@ class ObjectClasses(Protocol):
         """Ask for an object's class, and whether it can be read."""
 
     def change_class(self, key: str, name: str) -> None:
-        """Move an object to a class ("" = the store's default) inside the store, unless it is there already. Raises
-        ObjectArchived if it must be restored first. In a versioned bucket, the old version stays until it expires."""
+        """Move an object to the storage class `name` ("" for the default), unless it is already in that class.
+
+        The data does not leave the store. In a versioned bucket, the old version stays until it expires. Raises ObjectArchived
+        if the object must be restored first.
+        """
 
     def restore(self, key: str) -> None:
-        """Begin to restore an object if it is archived. Hours later it is RESTORED, and `change_class` can move it for good.
-        In Azure it becomes ONLINE in the default class instead."""
+        """Start restoring an object, if it is archived.
+
+        Hours later the object becomes RESTORED, and `change_class` can then move it out of the archive class permanently. In
+        Azure, the object instead becomes ONLINE in the default class.
+        """
 
 
 @runtime_checkable
@@ -263,7 +269,7 @@ def is_full(store: ObjectStore, size: int) -> bool:
     """Find out whether the store lacks the space for an object of this size, by writing one. Raises ObjectStoreError."""
     key = f"probe-{size:x}"  # not random, or the objects would pile up where deletion is denied
     try:
-        store.put(key, [secrets.token_bytes(size)])  # a file system may compress zeros
+        store.put(key, [secrets.token_bytes(size)])  # random data, because a file system may compress zeros
     except ObjectStoreFull:
         return True
     store.delete([key])

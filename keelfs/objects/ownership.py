@@ -2,9 +2,9 @@
 
     <prefix>/shared/owner       JSON: the cluster, the volume's uuid, since when, its nodes' addresses, its next slice number
 
-Different URLs may lead to the same place, and one URL to different places: through links, bind mounts, and the many spellings
-of an S3 endpoint. So URLs are never compared. The record is found wherever the objects are; `same_place` tests two stores by
-writing to one.
+Store URLs are never compared. Because of links, bind mounts, and the many spellings of an S3 endpoint, different URLs may refer
+to the same location, and one URL to different locations. Instead, the record is stored with the objects, and `same_place`
+compares two stores by writing to one and reading from the other.
 
 Rules
  - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
@@ -135,7 +135,10 @@ def _as_message(owner: Owner) -> StoreOwner:
 
 
 def deletable_above(store: ObjectStore, prefix: str, owner_id: OwnerId) -> int:
-    """The highest shared slice number: the owner may delete only slices above it. Raises NotOwner, ObjectStoreError."""
+    """Return the highest slice number that other volumes share (sharing.py). The owner may delete only slices above it.
+
+    Raises NotOwner or ObjectStoreError.
+    """
     keys = [info.key for info in store.list(f"{prefix}/{sharing.FOLDER}/")]
     if record_key(prefix) in keys:
         require(store, prefix, owner_id)

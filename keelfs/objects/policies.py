@@ -62,7 +62,8 @@ def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s:
     """Check the policies of a store's bucket, and return the findings, the fatal ones first.
 
     This writes nothing, blocks for at most `limit_s`, and reports failures as findings. `prefixes` are the volumes' object
-    prefixes. Without them, a rule for a part of the store counts only if the first objects that it matches include KeelFS's.
+    prefixes. If none are given, a rule that covers only part of the store is judged by a sample: it is reported only if the
+    first page of matching objects has one of KeelFS's.
     """
     return _findings(url, keys, prefixes, limit_s, writes=False)
 
@@ -70,8 +71,8 @@ def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s:
 def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = (), *, unknown: bool = True) -> None:
     """Check the policies of a store that is about to receive objects. Raises ClientError for a fatal finding.
 
-    Warnings are passed to `say`, and with `unknown` so are the checks that were not possible. If the lifecycle rules cannot be
-    read, probe objects are written below `prefixes`.
+    Warnings are passed to `say`. With `unknown`, `say` is also told about checks that were not possible. If the lifecycle rules
+    cannot be read, probe objects are written below `prefixes`, to see whether the store announces their expiry.
     """
     findings = _findings(url, keys, prefixes, LIMIT_S, writes=True)
     if fatal := [finding.text for finding in findings if finding.is_fatal]:
@@ -150,7 +151,8 @@ class _Survey:
             yield from self._versions(rules)
         yield from self._lock(read("object_lock_configuration"))
         yield from self._public_access(read)
-        unread.pop("public_access_block", None)  # it could only have suppressed a warning
+        # Do not report this setting as unknown, because reading it could only have suppressed a warning.
+        unread.pop("public_access_block", None)
         if unread:
             names, permissions = (", ".join(column) for column in zip(*map(_PERMISSIONS.__getitem__, unread), strict=True))
             by_hand = "" if has_rules else f". {_MANUAL_CHECK}"
@@ -198,7 +200,10 @@ class _Survey:
         return next((info.key for info in islice(self._store.list(prefix), _LISTED_MAX) if _KEELFS_KEY.match(info.key)), "")
 
     def _announced_expiry(self, *, writes: bool) -> Iterator[PolicyFinding]:
-        """Yield a finding if the store announces that it will expire objects. Needs only the permissions for objects."""
+        """Yield a finding if the store's response headers announce that KeelFS's objects will expire.
+
+        This works without permission to read the bucket's configuration.
+        """
         folders = [f"{prefix}/chunks/" for prefix in self._prefixes[:_SAMPLES_MAX]] or [""]
         for folder in (*folders, _SHARED[0]):
             if expiry := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):

@@ -1,6 +1,7 @@
-"""Removes the objects of a destroyed volume, without checking whether it still needs them. It must no longer be in use.
+"""Removes the objects of a destroyed volume.
 
-Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
+Nothing here checks the metadata, so the volume must no longer be in use. Objects that other volumes share are kept, and so are
+objects that this volume has only borrowed (sharing.py).
 """
 
 from __future__ import annotations

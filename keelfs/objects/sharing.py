@@ -1,7 +1,8 @@
 """Marks objects that another volume uses, so that they are not deleted.
 
-A volume that was loaded from a dump reads the objects of the dumped volume, which may still exist, perhaps in another cluster
-that does not know of it. So the new volume leaves a note beside the objects, which is an object itself:
+A volume that was loaded from a dump, the *borrower*, reads the objects of the dumped volume, their *owner*. The owner may still
+exist, perhaps in another cluster that does not know about the borrower. So the borrower writes a *note*, a small marker object,
+beside the data:
 
     <prefix>/shared/<uuid of the borrower>_<last number>
 
@@ -9,8 +10,9 @@ While a note exists, slices up to that number below the prefix are not deleted: 
 never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
 garbage (`keelfs gc`).
 
-The backups of a lost cluster are no longer protected by snapshots. So the cluster that adopts its objects leaves such a note
-for them, under the ID of their archive. The note is removed with the archive.
+Backups use notes too. When a cluster is lost, its snapshots no longer protect the objects that its backups need. So the cluster
+that adopts those objects writes a note with the ID of the backup archive as the borrower. That note is removed with the
+archive.
 
 Errors of the store propagate: a volume that cannot read the notes must not delete anything.
 """
@@ -26,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import ObjectStore
 
 FOLDER: Final = "shared"
-OWNER: Final = "owner"  # the only object there that is not such a note (ownership.py)
+OWNER: Final = "owner"  # the ownership record (ownership.py), the only object in FOLDER that is not a note
 EVERY_SLICE: Final = (1 << 48) - 1
 _ARCHIVE_ID_LENGTH: Final = 16
 _NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
@@ -55,7 +57,7 @@ def is_note(key: str) -> bool:
 
 
 def is_of_backups(key: str) -> bool:
-    """Whether a note is that of an archive, whose ID is shorter than a volume's uuid."""
+    """Whether a note's borrower is a backup archive. An archive's ID is recognized by being shorter than a volume's uuid."""
     return (note := _NOTE.fullmatch(key)) is not None and len(note[1]) == _ARCHIVE_ID_LENGTH
 
 

@@ -32,7 +32,8 @@ class ChunkMap(NamedTuple):
 
     extents: tuple[SliceExtent, ...]
     inline: dict[int, bytes]
-    owners: Mapping[int, int] = MappingProxyType({})  # for compaction only: slice -> chunks that hold it, if several do
+    # For compaction only: maps each shared slice to the number of chunks that refer to it.
+    owners: Mapping[int, int] = MappingProxyType({})
     classes: Mapping[int, str] = MappingProxyType({})  # for compaction only: slice -> storage class, unless the default
 
 

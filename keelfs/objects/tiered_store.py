@@ -7,12 +7,13 @@
 Objects have the same names in both stores and never change, so either copy can be used. Readers verify the checksums.
 
 Rules
- - Reads try the target first. Objects that only the source has are copied to the target in the background, a few at a time. The
-   process that copies everything does the rest.
- - A store that fails is tried last for a while. An object is missing only when both stores say so; when one does not answer,
-   its error is reported. So a mount can read with either store alone, as far as it has the objects.
- - New data is written to the primary store, and to the target if that is another one: data that was written before a mirror's
-   promotion may be committed after it, when only the mirror's store is left.
+ - Reads try the target first. An object that is read from the source is copied to the target in the background, a few objects
+   at a time. A separate copying process copies all other objects.
+ - A store that fails is tried last for a while. An object counts as missing only if both stores report it missing. If one store
+   does not answer, that store's error is reported instead. So a mount can read from either store alone, provided that this
+   store has the objects.
+ - New data is written to the primary store, and also to the target if the target is not the primary. This is because data that
+   was written before a mirror's promotion may be committed afterwards, when only the mirror's store is left.
  - Objects are listed and deleted in the primary store only. A mirror's metadata may still refer to objects that its source has
    released, so the copying process cleans up the mirror's own store.
  - A store is opened when it is first used, so an unreachable store does not prevent mounting.

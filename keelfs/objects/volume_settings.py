@@ -54,7 +54,7 @@ class VolumeSettings:
     previous_store: str = ""  # the store before a move or promotion, for objects not copied yet (`far_store` in the JSON)
     durability: Durability = Durability.ASYNC
     data_access: DataAccess = DataAccess.DIRECT
-    compression: Compression | None = None  # of new objects; None if the volume never had any
+    compression: Compression | None = None  # for new objects; None if the volume has never used compression
     encryption: Encryption | None = None
     sources: tuple[str, ...] = ()  # URLs of the prefixes whose objects may be read in place
     store_since: int = 0  # lower slice numbers were allocated before the last move to another store
@@ -101,7 +101,8 @@ class VolumeSettings:
             encryption = Encryption.parse(fields.pop("encryption")) if "encryption" in fields else None
         except ValueError as error:
             raise _settings_error(f"'encryption' is invalid: {error}") from None
-        # Override the server's value, because ordinary inline writes are not encrypted. Only spills are.
+        # Turn off inline writes on an encrypted volume, whatever the setting says, because they would store plaintext. Spills
+        # are still allowed, because they are encrypted.
         inline = inline if encryption is None else 0
         return cls(
             store,

@@ -159,7 +159,8 @@ class ClientStream(asyncio.Protocol):
     async def leave(self) -> None:
         """Tell the node that the client has dropped its caches, and close the connection."""
         self.write(pb.ClientFrame(leaving=True).SerializeToString())
-        await asyncio.wait([self._closed], timeout=_LEAVE_S)  # let the node close it, since an abort could drop the frame
+        # Wait for the node to close the connection, because aborting it now could drop the frame.
+        await asyncio.wait([self._closed], timeout=_LEAVE_S)
         await self.close()
 
     async def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The admin calls about files that do not modify them. Commands send them to the admin port or through a mount."""
+"""The admin calls that query files without modifying them. Commands send these calls to the admin port or through a mount."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FileCalls(abc.ABC):
         return self._pieces("PreviewPolicy", request)
 
     def recall_files(self, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
-        """Start recalling a tree, or return the progress of its recall. Idempotent."""
+        """Start recalling a tree's files from an archive class, or return the progress of that recall. Idempotent."""
         return self._call("RecallFiles", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
     def quota(self, account: admin_pb2.QuotaAccount) -> admin_pb2.Quota:

@@ -44,9 +44,11 @@ if TYPE_CHECKING:
 FRAME_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 4096
 RELEASED_MAX: Final = 65536
-#: Above HELD_MAX, because a session that reaches that limit may still have creates in flight, which open more inodes.
+#: Larger than HELD_MAX, the limit on a session's open files. A session at that limit may still have creates in flight, which
+#: open more inodes.
 OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
-NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
+# Above the file system's own limit, so that the core rejects long names with the right errno.
+NAME_BYTES_MAX: Final = 4096
 PATH_BYTES_MAX: Final = 4096
 SLICES_MAX: Final = 1024
 #: The size limit of a Run: its inline data plus the other fields of its steps.
@@ -112,7 +114,8 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
     if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
         raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it must have {RANDOM_BYTES}")
     frame.DiscardUnknownFields()
-    return copy.copy(frame)  # copying frees the discarded fields, which matters because an attach can be queued for long
+    # Copying frees the memory of the discarded fields. That matters because an attach can stay queued for a long time.
+    return copy.copy(frame)
 
 
 def decode_request(raw: bytes) -> meta_pb2.Request:
@@ -149,8 +152,8 @@ def _undecodable(message: str, error: DecodeError) -> FrameError:
 # --- checks of what a client sends ----------------------------------------------------------------------------------
 
 
-#: The maximum length of each field with bytes, text or a list, and the error for a longer one. A field is listed by its name,
-#: or by its message and name if it differs from others of that name.
+#: The maximum length of each bytes, string or repeated field, and the errno for a longer value. The key is the field's name, or
+#: "Message.field" for a limit that applies to only one message.
 _LIMITS: Final = {
     **dict.fromkeys(("name", "name2", "hold"), (NAME_BYTES_MAX, errno.ENAMETOOLONG)),
     **dict.fromkeys(("SetXattr.name", "RemoveXattr.name"), (XATTR_NAME_MAX, errno.ERANGE)),
@@ -229,7 +232,8 @@ def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
         if piece.storage_class and not CLASS_NAME.fullmatch(piece.storage_class):
             raise FsError(errno.EINVAL, "the name of a storage class is invalid")
         size = len(piece.data)
-        if size and piece.len + extra < size:  # quotas count only the used bytes
+        # Refuse unused inline bytes. They would take up space, but quotas count only the used bytes.
+        if size and piece.len + extra < size:
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
         total += size
     if total > limit:
@@ -340,7 +344,7 @@ def _repack(m: meta_pb2.Repack) -> ops.Op:
     return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
 
 
-#: How a field of an operation is copied from the message `m`, by its annotation.
+#: For each type annotation of an operation's field: the source code that reads the field from the message `m`.
 _COPIES: Final = {
     **dict.fromkeys(("int", "Ino", "bool", "bytes", "str"), "m.{}"),
     **{f"tuple[{element}, ...]": "tuple(m.{})" for element in ("int", "Ino", "bytes", "str")},
@@ -458,7 +462,8 @@ def decode_change(raw: bytes) -> tuple[ops.Op, meta_pb2.Request]:
 # --- results -> responses -------------------------------------------------------------------------------------------
 
 
-#: The Response fields that carry `Result.first` and `Result.count`, by kind. The defaults are `cookie` and `affected`.
+#: `Result.first` and `Result.count` mean something different for each kind of change. These tables name the Response fields
+#: that carry them. The defaults are `cookie` and `affected`.
 _FIRST_FIELDS: Final = {"allocate_ids": "first_id"} | dict.fromkeys(
     ("create_snapshot", "delete_snapshot", "hold_snapshot"), "snapshot"
 )
@@ -469,7 +474,7 @@ _COUNT_FLAGS: Final = {"setattr": "has_more", "set_lock": "queued", "cancel_lock
 def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
     """Encode an inode's attributes in the layout of protos/attr_layout.py.
 
-    The versions are shifted left by `shift` bits. It is 0 for versions that a mount counts itself.
+    The inode's versions are shifted left by `shift` bits. Pass 0 for versions that a mount has assigned itself.
     """
     (
         ino,
@@ -535,14 +540,18 @@ def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, resul
 
 
 def _outcome(settled: ops.Result) -> ops.Result:
-    """Extract the original change's outcome from the result of a Settle (core/receipts.py)."""
+    """Extract the original change's outcome from the result of a Settle.
+
+    A Settle follows a failed attempt of a change with a request ID, and returns the outcome in its receipt (core/receipts.py).
+    """
     if settled.errno:
         # The Settle itself failed. Do not report a full log as the change's outcome, because an earlier attempt may have
         # succeeded.
         return ops.Result(errno.EAGAIN if settled.errno == errno.ENOSPC else settled.errno, settled.detail)
     if settled.inode is not None:
         return ops.Result(inode=settled.inode)
-    # A client that reuses a seq gets the result of another operation, whose count may be anything.
+    # For a failed change, `count` holds the errno. Validate it, because a client that reuses a seq gets the result of another
+    # operation, whose `count` may be anything.
     return ops.Result(settled.count if settled.count in errno.errorcode else errno.EINVAL, settled.detail)
 
 

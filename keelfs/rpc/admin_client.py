@@ -1,11 +1,12 @@
 """Client for the services of a cluster's admin port, for commands. Blocking; errors are raised as ClientError.
 
 - Any node's address works: a follower redirects the call to the leader. While there is no leader (an election takes a second or
-  two), the call is retried for up to ELECTION_S. The time that a deposed leader spent on a long call does not count.
-- If the leader is unreachable, a follower that has redirected to it relays the call.
+  two), the call is retried for up to ELECTION_S. The time that a deposed leader spent on a long call does not count toward that
+  limit.
+- If this client cannot reach the leader, it asks a follower that knows the leader to relay the call.
 - A call is retried on another node only if it certainly had no effect, or if repeating it is harmless.
-- A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
-  another group, use `of_group`, `of_volume` or `each_group`.
+- A client belongs to one Raft group. A call about a volume or the catalog follows referrals to other groups. To send any other
+  call to another group, use `of_group`, `of_volume` or `each_group`.
 - Queries about a node itself (status, members, digest) go only to the first node that answers.
 """
 
@@ -75,7 +76,7 @@ _NODE_LOCAL_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_
 _BROKEN_CONNECTION_TEXT: Final = "broke, and the command may have taken effect"
 #: gRPC's text when it closed a connection after a long silence.
 _SILENT_PEER_TEXT: Final = "FD Shutdown"
-# Removed from errors: gRPC method names mean nothing to users.
+# Matches a gRPC method name in an error message. The name is removed, because it means nothing to users.
 _CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")
 _EXIT_CODES: Final = {
     grpc.StatusCode.NOT_FOUND: ExitCode.NO_VOLUME,
@@ -299,7 +300,7 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("GetBackups", admin_pb2.GetBackupsRequest(), reads=True)  # type: ignore[no-any-return]
 
     def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.SetBackupsReply:
-        """Set up backups, or turn them off if `store` is empty. With `unless_set`, keep any earlier choice."""
+        """Set up backups, or turn them off if `store` is empty. With `unless_set`, any earlier setting is left unchanged."""
         request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
 
@@ -464,15 +465,18 @@ class AdminClient(FileCalls, AccessCalls):
         return int(self._call_node("Checkpoint", admin_pb2.CheckpointRequest()).index)
 
     def digest(self, index: int, timeout_s: float) -> admin_pb2.DigestReply:
-        """Return the digest of the state at a marker's index. The node waits up to `timeout_s` to reach that index."""
+        """Return one node's digest of the state at `index`, the log index of an entry that `mark_digest` has appended.
+
+        The node waits up to `timeout_s` to reach that index.
+        """
         request = admin_pb2.DigestRequest(index=index, timeout_ms=int(timeout_s * 1000))
         return self._call_node("Digest", request, timeout_s=timeout_s + self._timeout_s)  # type: ignore[no-any-return]
 
     def slices_in_use(self, volume: str = "", *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUsePiece]:
         """Stream the slices that the metadata refers to, as of one moment after this call.
 
-        `copies` is for a store of copies, and adds sizes and volumes. A cluster with several Raft groups requires `copies` or
-        `volume`.
+        With `copies`, list the slices for a mirror's own store, with their sizes and volumes. A cluster with several Raft
+        groups requires `copies` or `volume`.
         """
         return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies, volume=volume))
 
@@ -535,7 +539,10 @@ class AdminClient(FileCalls, AccessCalls):
         self._call("Mirror.HandOver", request)
 
     def repoint_mirror(self, source: str) -> int:
-        """Make a mirror follow its source at new addresses, or its successor; returns the index from which it follows."""
+        """Point a mirror at the new addresses of its source, or at the cluster that has replaced the source.
+
+        Returns the index from which the mirror follows.
+        """
         return int(
             self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_TIMEOUT_S).index
         )
@@ -558,7 +565,7 @@ class AdminClient(FileCalls, AccessCalls):
         return self.status(brief=True).time_ns / 1e9
 
     def report_mirror(self, request: changelog_pb2.ReportRequest) -> None:
-        """Report that a mirror has everything up to an index, and needs the rest."""
+        """Report that a mirror has all changes up to an index, and still needs the later ones."""
         self._call("Mirror.Report", request)
 
     def set_mirror_store(self, url: str, only: Sequence[str] = ()) -> None:
@@ -607,7 +614,7 @@ class AdminClient(FileCalls, AccessCalls):
 
     def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
         """Transfer a Raft group's leadership, and keep it from being rebalanced right away (admin/node/group_rules.py)."""
-        client = self.of_group(group)  # this one, if the cluster has one group
+        client = self.of_group(group)  # `self`, if the cluster has only one group
         reply = client.transfer(name)
         return reply if client is self else AdminClient._call(client, "KeepLeadership", admin_pb2.KeepLeadershipRequest())
 
@@ -616,9 +623,10 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("Finalize", admin_pb2.FinalizeRequest())  # type: ignore[no-any-return]
 
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
-        """Append a marker to the log. At its index, every node computes the digest of a range of keys.
+        """Append a marker entry to the log, at which every node computes the digest of a range of keys.
 
-        The range continues that of the marker at index `follows`, which ended at the key `after`.
+        To continue with the next range, pass the previous marker's index as `follows`, and the last key of its range as
+        `after`.
         """
         request = admin_pb2.MarkDigestRequest(previous_index=follows, after=after)
         return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
@@ -676,7 +684,7 @@ class AdminClient(FileCalls, AccessCalls):
                     failures.append(failure)
                     self._leader = failure.leader or ""
                     leader_hints[node] = failure.leader
-                    # A follower that names a leader which this client could not reach can relay the call.
+                    # If this client could not reach the leader, relay the call through a follower that has named that leader.
                     followers = [
                         other for other, leader in leader_hints.items() if leader and leader_hints.get(leader, "") is None
                     ]
@@ -687,7 +695,7 @@ class AdminClient(FileCalls, AccessCalls):
             self._relays_until_s = 0.0  # stop relaying: the leader is probably dead, and its successor may be reachable
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
-        """Call the first node that answers. Waits for a starting node as long as for an election."""
+        """Call the first node that answers. A node that is still starting is retried for up to `election_s`."""
         rounds = self._rounds(may_be_stale=bool(self._channels))
         while True:
             failures = next(rounds)
@@ -718,14 +726,18 @@ class AdminClient(FileCalls, AccessCalls):
     def _call_once(
         self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool, relay: bool = False
     ) -> Any:
-        """Call this node. Raises _NotHere when the call had no effect (or only reads), otherwise ClientError."""
+        """Make one call to `node`.
+
+        Raises _NotHere if the call may be sent again, because it had no effect or `reads` is set. Otherwise raises ClientError.
+        """
         self._check_reachable(node)
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         began_s = time.monotonic()
         try:
             reply = call(request, **self._options(timeout_s or self._timeout_s, relay=relay))
-            if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
+            # Fetch a stream's first piece now, so that a refusal is raised here, where it can be retried.
+            if isinstance(call, grpc.UnaryStreamMultiCallable):
                 reply = self._continue_stream(node, list(itertools.islice(reply, 1)), reply)
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
@@ -751,7 +763,9 @@ class AdminClient(FileCalls, AccessCalls):
         address = parse_address(node)
         try:
             socket.getaddrinfo(address.host, address.port)
-        except (OSError, UnicodeError) as error:  # a mistyped path arrives here too, and must not get advice about TLS
+        # Check the host name before the TLS settings. A mistyped path is parsed as a host name, and advice about TLS would
+        # mislead.
+        except (OSError, UnicodeError) as error:
             message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
         if (reason := self._access.refusal(address)) is not None:

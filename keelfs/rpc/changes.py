@@ -36,7 +36,10 @@ _WHOLE_ENTRY: Final = 2**32
 
 
 class Position(NamedTuple):
-    """A position after a change: the log entry, and the operation in it. Written `4711.3`; `4711` means the whole entry."""
+    """A position in the changelog, just after a change.
+
+    `4711.3` is after operation 3 of log entry 4711, and `4711` is after the whole entry.
+    """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     item: int = _WHOLE_ENTRY
@@ -170,7 +173,9 @@ class Changes:
         while True:
             try:
                 request = self._request()
-                if not had_contact and (request.once or request.from_now or request.raw_path):  # these refer to the present
+                # `once`, `from_now` and a path are all interpreted against the current state. So first wait until the changelog
+                # has the changes that are still in the mounts' journals.
+                if not had_contact and (request.once or request.from_now or request.raw_path):
                     self._client.sync_changelog(request.volume)
                 for batch in self._client.watch(request):
                     last_contact_s, had_contact = time.monotonic(), True

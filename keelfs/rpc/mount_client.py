@@ -91,7 +91,9 @@ def location_for(client: FileCalls, place: InodeLocation, target: str) -> InodeL
 
 
 class MountChannel:
-    """The command's end of a channel to a mount, which opens a session for it at `path`, relative to the volume's root.
+    """The command's end of a channel to a mount.
+
+    The mount opens a session for the command at `path`, which is relative to the volume's root.
 
     Blocking, and not thread-safe. Raises ClientError, with the exit code NO_VOLUME if the directory does not exist.
     """
@@ -184,7 +186,10 @@ def _check_reply(reply: command_pb2.CommandReply) -> command_pb2.CommandReply:
 
 
 class MountCalls(FileCalls):
-    """Makes calls through a mount, for its volume and for the attached volumes that `junctions` or `path_of` has found."""
+    """Makes admin calls through a mount.
+
+    A call may name the mount's own volume, or any attached volume that `junctions` or `path_of` has found before.
+    """
 
     def __init__(self, mount: MountTableEntry) -> None:
         self._volumes = {VolumeUrl.parse(mount.source).volume: mount}

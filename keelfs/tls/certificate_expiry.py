@@ -5,9 +5,10 @@ from __future__ import annotations
 import time
 from typing import Final
 
-#: Replacing a CA touches every machine, and may have to wait for a maintenance window.
+#: Warn this long before expiry, because replacing a CA touches every machine, and may have to wait for a maintenance window.
 WARN_BEFORE_S: Final = 90 * 86400
-#: This close to expiry, a node's certificate makes the cluster unhealthy. Warnings about grants, often short-lived, start here.
+#: A node's certificate that expires within this time makes the cluster unhealthy. Grants are often short-lived, so warnings
+#: about them also start only this close to their expiry.
 URGENT_BEFORE_S: Final = 7 * 86400
 REMIND_S: Final = 6 * 3600
 ADVICE: Final = "renew it with `keelfs cluster certs renew`, or replace the CA with `keelfs cluster certs add-ca`"

@@ -42,7 +42,8 @@ from keelfs.tls.certificates import (
 
 log = get_logger(__name__)
 
-_RETRY_S: Final = 10.0  # invalid files are checked again after this time, changed or not: they may have become valid
+# Invalid files are checked again after this time even if they are unchanged, because they may have become valid.
+_RETRY_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,8 +144,10 @@ class _Loaded(NamedTuple):
 
 
 class Contexts:
-    """The contexts for one set of files, rebuilt when a file has changed. Invalid or half-written files change nothing: the
-    last valid contexts stay in use, and the log says why. Thread-safe."""
+    """The TLS contexts for one set of files, rebuilt when a file has changed. Thread-safe.
+
+    If the new files are invalid or half written, the last valid contexts stay in use, and the reason is logged.
+    """
 
     def __init__(self, files: TlsFiles, *, clock: Callable[[], float] = time.time) -> None:
         """Load the files. Raises CertificateError."""

@@ -19,8 +19,8 @@ class Verified:
     """A certificate that was accepted. Certificates are in DER form."""
 
     ca: str  # the name of its issuer
-    expires_s: int  # when it or its CA expires, since the epoch
-    roots: frozenset[bytes] = field(repr=False)  # the CAs that may have vouched for it
+    expires_s: int  # when the certificate or its CA expires, in seconds since the epoch
+    roots: frozenset[bytes] = field(repr=False)  # the CAs that may have signed it
 
     def is_valid(self, trusted: frozenset[bytes], now_s: float) -> bool:
         """Return whether the certificate is unexpired, and every CA that may have signed it is still trusted."""

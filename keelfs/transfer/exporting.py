@@ -208,7 +208,7 @@ class Export:
         async def add(number: int, data: list[Buffer]) -> None:
             receipts[number] = await run_to_completion(
                 self._threads.run(upload.add, number, data)
-            )  # must finish before an abort
+            )  # so that no part is still uploading when the upload is aborted
 
         beginning = self._threads.run(uploads.begin, self._bucket, key, mtime_ns)
         try:

@@ -57,7 +57,7 @@ class Import:
         self._threads = threads
         self._options = options
         self._report = report
-        self._files = asyncio.Semaphore(options.jobs)  # files that wait for a pack do not count
+        self._files = asyncio.Semaphore(options.jobs)  # limits concurrent files, except small ones that go into a pack
         self._parts = asyncio.Semaphore(options.jobs)
         self._ancestors: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
 
@@ -105,7 +105,8 @@ class Import:
             self._report.add(TransferResult(Outcome.LEFT_OUT, name, foreign.size, "the volume's own object"))
             return
         with self._report.attempt(name, foreign.size):
-            if not foreign.size and foreign.key.endswith("/"):  # consoles create such objects as folders
+            # The clouds' web consoles create such empty objects to represent folders.
+            if not foreign.size and foreign.key.endswith("/"):
                 await self._directory(top, names_of(key[:-1]) if key else [])
                 return
             *parents, basename = names_of(key)
@@ -183,7 +184,7 @@ class Import:
             data, fetched = await self._fetch(foreign, offset)
             if first is None:
                 first = fetched
-            elif not foreign.etag:  # with an ETag, the read has already checked this
+            elif not foreign.etag:  # with an ETag, the read itself fails if the object was replaced
                 _require_same(first, fetched)
             if previous is not None:
                 await asyncio.wait([previous])

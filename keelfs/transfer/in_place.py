@@ -1,5 +1,7 @@
-"""Decides whether an object can be used in place, and makes a file refer to it (docs/internals/objects.md, Objects in
-place)."""
+"""Decides whether a foreign object can be read in place, and makes a file refer to such an object.
+
+See "Objects in place" in docs/internals/objects.md.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ if TYPE_CHECKING:
     from keelfs.objects.foreign.bucket import ForeignObject
     from keelfs.objects.volume_settings import VolumeSettings
 
-#: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
+#: Objects below this size are copied. That costs about as much as writing a reference, and the copy is read with one request
+#: instead of two.
 BYTES_MIN: Final = 1 << 20
 _DIFFERENT_OBJECT: Final = "the volume's source has another object"
 _COLD_CLASSES: Final = ARCHIVE_CLASSES | {"GLACIER_IR", "ARCHIVE"}
@@ -88,7 +91,8 @@ class InPlace:
     def _pin(self, foreign: ForeignObject) -> Pinned | str:
         """Check that mounts can read the object. Return a Pinned, or the reason why it must be copied.
 
-        This reads the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store.
+        This reads the last byte as a mount would: at the endpoint that the volume's `sources` setting names, and with the
+        credentials for the volume's store.
         """
         pin = Reference(self._bucket.bucket, foreign.key, foreign.etag, "", 0, self._bucket.scheme)
         last = foreign.size - 1

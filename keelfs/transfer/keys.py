@@ -73,7 +73,7 @@ class Clashes:
     def add(self, foreign: ForeignObject | None) -> Iterator[tuple[ForeignObject, bool]]:
         """Add the next object, or None at the end of the listing.
 
-        Yields (object, whether it clashes) for each earlier object for which that is now known.
+        Yields (object, clashes) for each earlier object as soon as it is known whether that object clashes.
         """
         while self._waiting:
             key = self._waiting[-1].key

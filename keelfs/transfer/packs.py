@@ -1,7 +1,7 @@
-"""Stores small files together, so that a thousand need a few objects (docs/internals/objects.md, Packs).
+"""Packs small files together, so that a thousand files need only a few objects (docs/internals/objects.md, Packs).
 
-A mount's packs need leased directories, where a crash can leave empty files. An import instead writes the data of several files
-to one extra unnamed file, and lets each file share its range.
+A mount packs files only under an exclusive lease, where a crash can leave empty files. To avoid that, an import writes the data
+of several files to one extra unnamed file, and then clones each file's range from it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ _WAIT_S: Final = 0.5
 
 
 class _Pack:
-    """A pack whose task waits for more files, and then stores them. The user must be able to create files in `directory`."""
+    """One pack. Its task waits briefly for more files, and then stores them all.
+
+    The pack's unnamed file is created in `directory`, so the user needs permission to create files there.
+    """
 
     def __init__(self, tree: TransferTree, directory: int) -> None:
         self.files: list[tuple[FileHandle, Buffer]] = []
@@ -34,7 +37,7 @@ class _Pack:
     async def _store(self, tree: TransferTree, directory: int) -> None:
         await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
-        # With O_EXCL the pack does not get this directory's storage class, as its files may be in other directories.
+        # O_EXCL keeps the pack from getting this directory's storage class, which may not apply to files in other directories.
         with await tree.create_unnamed(directory, 0o600, os.O_EXCL) as pack_file:
             await pack_file.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)

@@ -14,8 +14,10 @@ T = TypeVar("T")
 
 @contextlib.asynccontextmanager
 async def tasks(slots: asyncio.Semaphore) -> AsyncIterator[Start]:
-    """Yield a function that waits for a slot and starts a task in it. The context waits for all of them. The first error
-    cancels the others, and is raised."""
+    """Yield a function that waits for a free slot, and then starts a task.
+
+    Leaving the context waits for all tasks. The first error cancels the other tasks, and is raised.
+    """
 
     async def start(work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
         await slots.acquire()

@@ -56,7 +56,8 @@ def _config(options: TransferOptions) -> Config:
     """The client's configuration for a transfer. Each byte is used once, so there is no cache."""
     url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.fspath(located(options.path)))
     site = settings_for(options.path)
-    # Other processes fill the same directories, so looking up each name is cheaper than listing them repeatedly.
+    # A parallel import uses strong consistency, which looks up each name at the server. Other processes fill the same
+    # directories, so that is cheaper than listing the directories again and again.
     is_parallel_import = options.part.count > 1 and not options.exports
     return Config(
         url=replace(url, subdir=path),
@@ -93,5 +94,6 @@ async def _connect_and_run(
         packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
         await Import(bucket, tree, in_place, packs, prefixes, threads, options, report).run(path)
     finally:
-        with contextlib.suppress(FsError):  # only files without a name can have unstored data
+        # A failed close can be ignored: only unnamed files can still have unstored data.
+        with contextlib.suppress(FsError):
             await client.close()

@@ -98,7 +98,10 @@ class TransferTree:
         return await result_of(self._files.names.lookup(parent, name, self._caller))
 
     async def directory(self, parent: int, name: bytes, *, make: bool) -> int:
-        """Return the inode of a subdirectory, creating it if `make` is set. For the result and `parent`, 0 means missing."""
+        """Return the inode of a subdirectory, creating the subdirectory if `make` is set.
+
+        Return 0 if it is missing. Without `make`, `parent` may also be 0 for a missing directory.
+        """
         attr = await self.find(parent, name) if parent else None
         if attr is None and make:
             try:

@@ -26,7 +26,7 @@ class Upload(Protocol):
     """An object that appears when `finish` succeeds."""
 
     def add(self, number: int, data: Sequence[Buffer]) -> str:
-        """Send a part; the first has the number 1. Returns its receipt. Thread-safe."""
+        """Upload a part, and return the value that `finish` needs for it. Parts are numbered from 1. Thread-safe."""
 
     def finish(self, receipts: Sequence[str]) -> None: ...
 
@@ -67,7 +67,10 @@ class _Multipart:
             )
 
     def _abort_earlier(self) -> None:
-        """Abort this key's uploads that a killed export left behind. MinIO can list uploads only by key, not by prefix."""
+        """Abort this key's unfinished uploads, which a killed export has left behind.
+
+        This is done for each key, because MinIO cannot list uploads by prefix.
+        """
         with contextlib.suppress(ObjectDenied, ObjectMissing):  # an export must work with write-only credentials
             request = BucketRequest("GET", query={"uploads": "", "prefix": self._key})
             for upload in self._ask(request, "ListMultipartUploadsResult", self._key).iterfind("Upload"):

@@ -23,19 +23,22 @@ class Token:
 
     issuer: str
     label: str
-    limit: Grant  # its name says whose grants apply
+    limit: Grant  # The most that the token allows. The grants of `limit.name` are narrowed to this.
     starts_s: int
-    expires_s: int  # no later than the certificates
+    expires_s: int  # no later than the earliest expiry in `chain`
     chain: tuple[x509.Certificate, ...]
-    attached: tuple[str, ...]  # names of volumes, or ALL_VOLUMES
-    id: str  # core/access/revoked_tokens.py
+    attached: tuple[str, ...]  # further volumes that the token may reach through junctions, by name or as ALL_VOLUMES
+    id: str  # identifies the token in a revocation (core/access/revoked_tokens.py)
 
     @property
     def identity(self) -> str:
         return f"{self.limit.name}/{self.label}"
 
     def limit_in(self, volume: str) -> Grant:
-        """The token's limit in a volume. In its own volume, a token never reaches beyond its directory."""
+        """Return the most that the token allows in a volume.
+
+        An attached volume is covered whole. In the token's own volume, access always stays within the token's directory.
+        """
         is_attached = bool(volume) and (volume in self.attached or ALL_VOLUMES in self.attached)
         if self.limit.volume not in (volume, ALL_VOLUMES) and is_attached:
             return replace(self.limit, volume=volume, path=b"")
@@ -44,7 +47,10 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Delegation:
-    """A mount of the path `mounted` acts for one of its users, within `limit`. `top` is the inode of the limit's directory."""
+    """The terms on which a mount acts for one of its users.
+
+    `mounted` is the mounted path, `limit` is the most that the user may do, and `top` is the inode of `limit.path`.
+    """
 
     mounted: bytes
     limit: Grant
@@ -57,25 +63,29 @@ class RemoteCaller:
 
     identity: str
     address: str = ""  # its IP address
-    expires_s: float = 0.0  # of its certificate or token, since the epoch; 0: never
-    limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
+    expires_s: float = 0.0  # when the certificate or token expires, in seconds since the epoch; 0 means never
+    limit: Grant | None = None  # an upper bound on the caller's grants, set by a token or a mirror
     mirror: RemoteCaller | None = None  # the mirror that relays its requests
     insecure: bool = False  # the server runs without TLS, so it cannot tell clients apart
-    certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
-    issuer: str = ""  # the token's issuer, if that is another name; it must then be an administrator
+    certificate: Verified | None = None  # the certificate of the caller, of its token's issuer, or of its mirror
+    # The token's issuer, if it signed the token in another client's name. Only administrators may do that.
+    issuer: str = ""
     dashboard: RemoteCaller | None = None  # the dashboard that makes the call for this visitor
     relay: RemoteCaller | None = None  # the follower that has relayed its admin call
     looks_only: bool = False  # the visitor's login is read-only
-    token: Token | None = None  # below a junction, `limit` is not the token's own
+    token: Token | None = None  # in a volume that is attached through a junction, `limit` differs from `token.limit`
     delegation: Delegation | None = None
-    token_id: str = ""  # set even if only a mirror has seen the token
+    token_id: str = ""  # also set if a mirror has verified the token and `token` is None
 
     @property
     def name(self) -> str:
         return name_of(self.identity)
 
     def as_mount(self, path: bytes) -> tuple[RemoteCaller, bytes]:
-        """The caller and path by which a session's grant is chosen: the mount's for a delegated session, else its own."""
+        """Return the caller and the path by which a session's grant is chosen.
+
+        For a delegated session, these are the delegating mount and its mounted path. Otherwise they are `self` and `path`.
+        """
         return (self, path) if self.delegation is None else (replace(self, delegation=None), self.delegation.mounted)
 
     def depends_on(self, name: str) -> bool:

@@ -1,10 +1,12 @@
-"""Checks each request of a stream against its grant, and replaces the user that the client claims to be.
+"""Checks each request of a stream against the stream's grant, and replaces the user that the client claims to be.
 
 The guard sees a request before anything else does, so a refused request recalls no lease and never enters the log. A stream
-with a plain grant has no guard: the core and the queries keep every session in its volume.
+whose grant allows everything in the volume needs no guard, because the core and the queries already confine every session to
+its volume.
 
-Each request declares what it needs (core/declaration.py). The guard checks the permissions of reads, and of changes that name
-no user. For the other changes it clears `Cred.skip_checks`, and the core checks them when it applies them (invariant A3).
+Each request declares the permissions that it needs (core/declaration.py). The guard checks these permissions for reads, and for
+changes that carry no `Cred`. For the other changes it clears `Cred.skip_checks`, so that the core checks the permissions while
+applying the change (invariant A3).
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ class Guard:
     grant: Grant
     subtree: Subtree
     session: int
-    may_be_open: Callable[[int, int], bool]  # by session and inode
+    may_be_open: Callable[[int, int], bool]  # takes a session and an inode number
     secret: bytes  # the HMAC key of `proof`; each leadership has its own
 
     @property
@@ -91,14 +93,14 @@ class Guard:
         return True
 
     def sees(self, inode: Inode) -> bool:
-        """Whether the inode exists for this session. An open file stays usable when it is removed or moved out."""
+        """Whether the inode is visible to this session. An open file stays visible after it is removed or leaves the grant."""
         return (not inode.is_dir and self.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
 
     def require(self, ino: int, *masks: int) -> Inode | None:
         """Return the inode if this session can see it and the grant's users have one of the permissions in `masks`.
 
-        Return None if the inode does not exist but its number is allocated to this session, whose create may still be in
-        flight. Otherwise raise FsError.
+        Return None if the inode does not exist but its number is allocated to this session, because the request that creates it
+        may still be in flight. Otherwise raise FsError.
         """
         inode = footprint.find(self.txn, ino)
         if inode is None:
@@ -123,7 +125,8 @@ class Guard:
         """Return whether the mount may hold an exclusive lease on the inode.
 
         The mount must be allowed to see all of the inode's records, and the server must accept every change that the mount
-        accepts. That fails for a grant with a list of users, because mount and server then use different groups.
+        accepts. The second condition fails if the grant lists users without squashing them, because the mount and the server
+        then check permissions with different groups.
         """
         grant = self.grant
         return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
@@ -147,9 +150,10 @@ class Guard:
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
 
     def _hidden(self, inode: Inode) -> FsError:
-        """Return the error for a hidden inode.
+        """Return the error for an inode that this session may not see.
 
-        It counts as a refusal unless the inode was removed, because well-behaved mounts also ask for removed inodes.
+        The error is a Forbidden, which is counted as a refusal. A removed inode gets a plain FsError instead, because
+        well-behaved mounts also ask for removed inodes.
         """
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
@@ -163,7 +167,8 @@ class Guard:
         cred = message.cred
         apply_grant(self.grant, cred)
         if kind == "setattr" and _is_truncation(message) and cred.skip_checks:
-            # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
+            # Leave `skip_checks` set, because ftruncate must work on a read-only file that is already open for writing.
+            # `_setattr` has checked that the grant's users own the file or may write it.
             message.valid |= _V.KILL_SUIDGID if cred.uid else 0
         else:
             cred.skip_checks = False
@@ -194,7 +199,8 @@ def _lookup(guard: Guard, m: pb.Lookup) -> None:
         raise FsError(errno.EINVAL, "a name holds no /")
     if m.name == b".." and m.parent == guard.subtree.top:
         m.name = b"."
-    m.first_chunk = m.first_chunk and not guard.grant.users  # as in `_readdir`
+    # The file's read permission is not checked here, so omit its first chunk if the grant lists users.
+    m.first_chunk = m.first_chunk and not guard.grant.users
 
 
 def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
@@ -211,7 +217,9 @@ def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
 
 def _readdir(guard: Guard, m: pb.ReadDir) -> None:
     m.attrs = m.attrs and guard.subtree.may_enter(m.ino)
-    m.first_chunks = m.first_chunks and not guard.grant.users  # the ACLs of a whole page could take too long to check
+    # Omit the files' first chunks if the grant lists users. Checking the read permission and ACL of every file in a page could
+    # take too long.
+    m.first_chunks = m.first_chunks and not guard.grant.users
 
 
 def _open(guard: Guard, m: pb.Open) -> None:
@@ -241,7 +249,11 @@ def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
 
 
 def _link(guard: Guard, m: pb.Link) -> None:
-    """Check a hard link. A file that is open but outside the grant must not be linked back in. The core checks orphans."""
+    """Check the creation of a hard link.
+
+    A file that is still open but has left the grant's directory must not be linked back in. Links to orphans are left for the
+    core to check.
+    """
     inode = guard.require(m.ino)
     if inode is None:
         return
@@ -294,7 +306,9 @@ def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
     if guard.grant.mode is Mode.APPEND_ONLY:
         m.extends, m.mtime_ns = True, 0
     elif guard.excludes_root and (inode := guard.require(m.ino)) is not None and inode.flags & APPEND:
-        m.extends = True  # the core would assume that the file was opened before the flag was set
+        # Enforce the append-only flag here. The core would allow overwrites, assuming that the file was opened before the flag
+        # was set.
+        m.extends = True
 
 
 def _run(guard: Guard, m: pb.Run) -> None:
@@ -332,7 +346,8 @@ def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
     """Drop from the request the files that the session may not read, and any access times beyond the work limit."""
     if guard.grant.mode is Mode.READ_ONLY:
         m.ClearField("inodes")
-    if not guard.subtree.is_whole and len(m.used) <= wire.READS_MAX:  # decoding refuses more
+    # A longer list is refused later, when the request is decoded.
+    if not guard.subtree.is_whole and len(m.used) <= wire.READS_MAX:
         m.used[:] = _readable(guard, m.used)
     inodes = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX])
     limit = guard.subtree.work + REACH
@@ -366,8 +381,9 @@ def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
 def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
     """Check a compaction.
 
-    Any session that may write a file must be able to make room in its chunks. A compaction with `fills` is visible like any
-    other write, so write permission is enough. Where only appends are allowed, it needs a proof that it preserves the bytes.
+    Any session that may write a file must be able to compact its full chunks. A compaction with `fills`, which may turn holes
+    into data, counts as an ordinary write, so write permission is enough. Where only appends are allowed, the request must
+    carry the leader's proof that the copy has the same bytes.
     """
     if m.proof:
         guard.require(m.ino, WRITE)
@@ -391,7 +407,10 @@ def _repack(guard: Guard, m: pb.Repack) -> None:
 
 
 def _rewrite(guard: Guard, ino: int) -> None:
-    """Allow only an owner to compact a file: the server cannot check that the bytes are kept, and clears no set-id bits."""
+    """Allow only a file's owner to compact it.
+
+    The server cannot check that the compaction preserves the bytes, and unlike a write, a compaction clears no set-id bits.
+    """
     inode = guard.require(ino)
     if inode is not None and guard.excludes_root:
         require_unprotected(inode)

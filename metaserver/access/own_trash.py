@@ -1,7 +1,7 @@
 """The trash entries that a mount grant may list and restore.
 
-An entry qualifies if it was removed from a directory that is inside the grant, or was inside until it was removed too. If the
-grant lists users, one of them must own the entry.
+An entry qualifies if its former parent directory is inside the grant. If that directory is in the trash too, its former
+location counts. If the grant lists users, one of them must own the entry.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
-#: A page ends after this many entries and directories have been read, including those of other grants: about 10 ms.
+#: A page ends after this many entries and directories have been read, including those of other grants. That takes about 10 ms.
 PAGE: Final = 500
 #: An entry that was more levels than this below the grant's directory counts as outside.
 _LEVELS_MAX: Final = DEPTH_MAX + 1

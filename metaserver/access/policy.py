@@ -28,7 +28,7 @@ from keelfs.metaserver.node_time import NodeTime
 
 _log = get_logger(__name__)
 
-#: Refusals are counted for this many names, and for all further ones together.
+#: Refusals are counted separately for this many names. All further names share the counter OTHERS.
 NAMES_COUNTED_MAX: Final = 1024
 OTHERS: Final = "(others)"
 UNKNOWN: Final = "(unauthenticated)"
@@ -70,7 +70,8 @@ class Policy:
         self.clock: Final = time.earliest_s
         self.trust: Final = Trust(config.tls, time)
         self.refusals: Final[Counter[str]] = Counter()  # by name
-        self.suspended_grants: Final[set[Grant]] = set()  # revoked only in memory, because this leader could not log it
+        # Revoked only in memory, because this leader could not log the revocation.
+        self.suspended_grants: Final[set[Grant]] = set()
         self.suspended_tokens: Final[set[str]] = set()  # the IDs of tokens that are revoked only in memory
         self._window = 0
         self._logged: Counter[str] = Counter()  # log lines per name in the current window
@@ -86,7 +87,7 @@ class Policy:
         return verify(text, self.trust.authorities(), address, now_s)
 
     def grants_of_name(self, name: str) -> list[Grant]:
-        """The grants of a name that have not expired."""
+        """Return the unexpired grants of a name."""
         if name.startswith(NODE) and name.removeprefix(NODE) in self.own_nodes():
             return [Grant(name, Role.ADMIN)]
         return [grant for grant in self._unrevoked(name) if not grant.has_expired(self.clock())]

@@ -1,12 +1,17 @@
-"""The part of a volume that a mount grant exposes, and the permissions that its users have there.
+"""The part of a volume that a mount grant exposes, and the permissions that the grant's users have there.
 
 Inode numbers are easy to guess. So an inode counts as inside only if the grant's users could reach it by name: it is below the
 grant's directory, and they may search every directory on the way (invariant A2). If a file has thousands of hard links, only
 some are tried: first those in directories that the grant's users have entered recently, then others up to a work limit.
 
-A snapshot is located where its directory is now, and has the permissions from when it was taken. If the directory was removed,
-the snapshot belongs to the grants that cover its recorded path, owned the directory, and whose own directory was above it then.
-So the next tenant of a path, who gets a new directory, inherits nothing.
+A snapshot is located where its directory is now, and has the permissions from when it was taken. A snapshot of a removed
+directory is a *leftover* snapshot. It is inside a grant only if all of these hold:
+
+- The grant covers the snapshot's recorded path.
+- One of the grant's users owned the removed directory.
+- The grant's directory was an ancestor of the removed directory when the snapshot was taken.
+
+So a later tenant that gets a new directory at the same path inherits no snapshots.
 """
 
 from __future__ import annotations
@@ -31,12 +36,15 @@ from keelfs.core.txn import ReadTxn
 #: The size of the `may_enter` cache. It exceeds the number of directories that a single walk reads.
 _REMEMBERED_MAX: Final = 4096
 _RECENT_MAX: Final = 1024
-#: A file with more names is first looked for in the directories that the grant's users have entered recently.
+#: A file with more hard links than this is first looked for in the directories that the grant's users have entered recently.
 _NAMES_FEW: Final = 16
 
 
 def is_leftover_snapshot_at(txn: ReadTxn, snapshot: Snapshot, path: bytes) -> bool:
-    """Whether a grant's path resolved to this snapshot's root until its directory was removed. Such a grant stays valid."""
+    """Whether `path` names the root of this snapshot, and the snapshot's directory has been removed.
+
+    A grant on such a path stays valid, although the path no longer resolves.
+    """
     path_matches = bool(snapshot.path) and components(path) == [*components(snapshot.path), namespace.NAME, snapshot.name]
     return path_matches and snapshot.scope is Scope.USER and _is_removed(txn, snapshot.directory)
 
@@ -88,12 +96,12 @@ class Subtree:
         return self._is_leftover_snapshot(inode)
 
     def shows(self, snapshot: Snapshot) -> bool:
-        """Whether a snapshot is inside the subtree, whose transaction must be a WithSnapshots."""
+        """Whether a snapshot is inside the subtree. The subtree must have been created with a WithSnapshots transaction."""
         root = find(self._txn, namespace.root_of(snapshot))
         return root is not None and self.contains(root)
 
     def _is_leftover_snapshot(self, inode: Inode) -> bool:
-        """Whether this is the root of a snapshot whose directory was inside, and has been removed."""
+        """Whether the inode is the root of a leftover snapshot that is inside the subtree (see the module docstring)."""
         slot, ino = namespace.split(inode.ino)
         snapshot = catalog.in_slot(self._txn, self.volume, slot) if slot else None
         if snapshot is None or snapshot.directory != ino or snapshot.scope is not Scope.USER or not self.owns(inode):
@@ -125,7 +133,7 @@ class Subtree:
         while (reachable := self._remembered.get(ino)) is None:
             inode = find(self._txn, ino)
             reachable = inode is not None and inode.is_dir and self.permits(inode, EXEC)
-            if inode is None:  # not remembered: it may be created soon
+            if inode is None:  # do not cache the result for a missing inode, which may be created soon
                 break
             visited.append(ino)
             if not reachable or ino == self.top or self._is_leftover_snapshot(inode):
@@ -138,8 +146,11 @@ class Subtree:
         return reachable
 
     def permits(self, inode: Inode, mask: int) -> bool:
-        """Whether one of the grant's users has these permissions. As in NFS, an owner has all: it could change the mode, and
-        may hold a descriptor from before a change."""
+        """Whether one of the grant's users has the permissions in `mask`.
+
+        As in NFS, the owner always has them, because the owner could change the mode, or may have opened the file before a
+        chmod.
+        """
         return self.owns(inode) or any(allowed(self._txn, inode, mask, cred) for cred in self._users.values())
 
     def owns(self, inode: Inode) -> bool:

@@ -47,7 +47,7 @@ ALGORITHM: Final = "ES256"
 TYPE: Final = "keelfs+jwt"
 SKEW_S: Final = 60  # how far the issuer's clock may be ahead
 LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
-ATTACHED_MAX: Final = 128  # each session keeps its token in memory
+ATTACHED_MAX: Final = 128  # limits the size of a token, because each session keeps its token in memory
 _CHAIN_MAX: Final = 4
 _TIME_MAX_S: Final = 2**36
 _LOGIN_LABEL: Final = "dashboard"
@@ -82,12 +82,12 @@ class _Signer(NamedTuple):
 class _Opened(NamedTuple):
     issuer: str
     claims: dict[str, Any]
-    expires_s: int  # no later than the certificates
+    expires_s: int  # no later than the earliest expiry in `chain`
     chain: tuple[x509.Certificate, ...]
 
 
-#: Parsed tokens by the hash of their text, cached while a caller refers to them. When a node dies, thousands of clients present
-#: their tokens to the leader again.
+#: Parsed tokens by the hash of their text, cached while a caller refers to them. This avoids parsing thousands of tokens again
+#: when a node dies and its clients reconnect to the leader.
 _IN_USE: Final = weakref.WeakValueDictionary[bytes, Token]()
 
 
@@ -122,8 +122,8 @@ def parse(text: str) -> Token:
     if not LABEL.fullmatch(claims["label"]):
         raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
     limit, attached = _limit(claims["limit"]), _attached(claims.get("attached", []))
-    # The ID excludes the signature. A bearer can derive another valid signature from it, and could otherwise evade a
-    # revocation.
+    # The ID excludes the signature. Otherwise a bearer could evade a revocation, because one valid ECDSA signature can be
+    # turned into another without the key.
     digest = hashlib.sha256(text.rpartition(".")[0].encode()).hexdigest()[:32]
     return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached, f"{issuer}/{digest}")
 
@@ -190,7 +190,7 @@ def _verified(
     time_error = _time_error(kind, starts_s, bearer.expires_s, now_s)
     try:
         certificate = _trusted(chain, authorities, int(now_s))
-    except Exception as error:  # as in `_open`: the library decodes some fields only now
+    except Exception as error:  # The X.509 parser decodes some fields only now, and its errors have no common base class.
         untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
         raise Denied(time_error) if time_error else untrusted from error
     if time_error:

@@ -1,6 +1,7 @@
 """Finds the Kubernetes claim that a directory belongs to, so that reports can show a name that users know.
 
-The CSI controller marks the directory of each claim. Root in a mount can change a mark, so marks are used only for display.
+The CSI controller marks the directory of each claim with extended attributes. The root user of a mount can change these marks,
+so they are used only for display.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 
-#: The xattr on a claim's directory with the name of its PersistentVolume, which also names its entry in the controller's
-#: catalog.
+#: The xattr on a claim's directory that holds the name of the PersistentVolume. The CSI controller's catalog lists the claim
+#: under the same name.
 MARK: Final = b"trusted.keelfs.claim"
 #: The xattr with the NAMESPACE/NAME of the claim for which the directory was created.
 CLAIM_NAME: Final = b"trusted.keelfs.claim-name"

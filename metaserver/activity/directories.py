@@ -1,7 +1,8 @@
 """The directories that change most, and those that grow fastest. Both are found from samples of the applied changes.
 
-A directory's account holds the usage of everything below it. So the growth of a sampled directory, and of those above it, is
-the difference between two readings of their accounts. The first reading follows the first sample.
+A directory's account holds the usage of everything below it. Once a directory appears in a sample, it and its ancestors are
+*followed*: their accounts are read regularly, and the growth is the difference between two readings. Growth before the first
+sample is not seen.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from keelfs.metaserver.activity.sampler import Sampler
 FOLLOWED_MAX: Final = 8192
 FOLLOWED_PER_VOLUME_MAX: Final = 2048
 _LEVELS_MAX: Final = 32  # how many levels are followed upwards from a sampled directory
-_SAMPLES_MAX: Final = 4096  # per slot; the sampler stays below this
+_SAMPLES_MAX: Final = 4096  # per time slot of the window; the sampler stays below this
 
 
 class Hot(NamedTuple):
@@ -80,7 +81,7 @@ class Directories:
         self.sampler: Final = Sampler()
         self._changes: deque[Counter[tuple[int, int, int]]] = deque([Counter()], slots)  # by volume, directory, session
         self._followed: dict[int, _Followed] = {}
-        self._counts: Counter[int] = Counter()  # of `_followed`, by volume
+        self._counts: Counter[int] = Counter()  # the number of followed directories in each volume
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Sample an applied entry. Inodes come from the results, because a request may name a directory of another volume."""
@@ -103,7 +104,7 @@ class Directories:
         remaining = min(FOLLOWED_MAX - len(self._followed), FOLLOWED_PER_VOLUME_MAX - self._counts[volume])
         if remaining <= 0:
             return
-        with contextlib.suppress(CorruptState):  # it is gone already, or damaged; an observer must not fail
+        with contextlib.suppress(CorruptState):  # the directory is removed or damaged, which must not make sampling fail
             unfollowed = takewhile(lambda ancestor: ancestor[0] not in self._followed, quotas.above(self._txn, ino))
             for number, usage in list(islice(unfollowed, _LEVELS_MAX))[-remaining:]:
                 self._followed[number] = _Followed(volume, deque([_reading(usage)], self._slots))
@@ -121,7 +122,8 @@ class Directories:
             if usage is None or readings.count(readings[-1]) == self._slots:
                 idle.append(ino)
         for ino in idle:
-            # Parents must stay: `_follow` stops at the first followed directory, and would not add its ancestors again.
+            # Keep an idle directory while one of its children is followed. `_follow` stops at that child, so it would not add
+            # the parent again.
             if ino not in parents:
                 self._counts[self._followed.pop(ino).volume] -= 1
         self._counts = +self._counts

@@ -33,16 +33,16 @@ _log = get_logger(__name__)
 FILE_NAME: Final = "usage-history"
 INTERVAL_S: Final = 10.0
 SHOWN_MAX: Final = 300
-SAMPLES_MAX: Final = 900  # of one volume; thinning leaves about 700
+SAMPLES_MAX: Final = 900  # a volume's history is thinned to about 700 samples when it reaches this many
 #: The forecast uses the growth over this time.
 TREND_S: Final = 86400
 
 _DAY_S: Final = 86400
 #: Pairs of (age, step) in seconds: up to each age, one sample is kept per step.
 _STEPS: Final = ((900, 10), (3 * 3600, 120), (2 * _DAY_S, 900), (31 * _DAY_S, 6 * 3600), (400 * _DAY_S, 2 * _DAY_S))
-_VOLUMES_PER_INTERVAL: Final = 2000  # with more volumes, the interval grows
+_VOLUMES_PER_INTERVAL: Final = 2000  # with more volumes than this, samples are taken less often than every INTERVAL_S
 _SAVE_S: Final = 60.0
-_SAVE_BYTES_PER_S: Final = 20_000  # a larger file is saved less often
+_SAVE_BYTES_PER_S: Final = 20_000  # limits the average write rate, so a larger file is saved less often
 _FILE_BYTES_MAX: Final = 1 << 30
 _MAGIC: Final = b"KUH1"
 _CHECK: Final = struct.Struct("<4sI")
@@ -65,7 +65,9 @@ def unpacked(packed: bytes) -> list[UsageSample]:
 def with_sample(packed: bytes, new: UsageSample) -> bytes:
     """Return the packed samples with `new` appended. A run of equal samples is reduced to its first and last."""
     last = unpacked(packed[-2 * _SAMPLE.size :])
-    if last and last[-1].time_s >= new.time_s:  # the same second, or a restart has lost some steady time
+    # Drop the samples that are not older than the new one. They are from the same second, or from before a restart that set the
+    # steady time back.
+    if last and last[-1].time_s >= new.time_s:
         packed = b"".join([_SAMPLE.pack(*sample) for sample in unpacked(packed) if sample.time_s < new.time_s])
     elif len(last) == 2 and last[0][1:] == last[1][1:] == new[1:]:
         packed = packed[: -_SAMPLE.size]
@@ -187,7 +189,7 @@ class UsageHistory:
         return [sample._replace(time_s=sample.time_s + shift_s) for sample in unpacked(self._take_sample(volume))]
 
     async def save(self) -> None:
-        await self._saving.wait()  # an earlier caller may have been cancelled
+        await self._saving.wait()  # the write of an earlier, cancelled call may still be running
         if self._packed:
             await asyncio.shield(self._saving.start(asyncio.to_thread(self._write, dict(self._packed))))
 

@@ -32,7 +32,7 @@ START_S: Final = 30.0
 
 _EVENTS_PER_S: Final = 1e6
 _BYTES_PER_S: Final = 1e11
-_WAITING_MAX: Final = 100_000  # concurrent requests
+_WAITING_MAX: Final = 100_000  # the most requests that a mount can plausibly have waiting at once
 _LATE_S: Final = 60.0  # how long a report may have been in transit
 _NO_COUNTS: Final = [0] * BUCKETS
 _NO_LATENCY: Final = Latency()
@@ -109,7 +109,7 @@ _read_gauges: Final = operator.attrgetter(*MountGauges._fields)
 
 
 class _KeptReport(NamedTuple):
-    """A report, still encoded because that takes least memory, and the sums of all differences up to it."""
+    """A stored report. `raw` stays encoded to save memory, and `sums` totals the counters' increases up to this report."""
 
     at_s: float
     raw: bytes
@@ -141,11 +141,12 @@ class MountReports:
 
     def __init__(self, now_s: float) -> None:
         self._began_s = now_s
-        self.is_new = False  # the session was opened at this leader, and not only resumed
+        self.is_new = False  # whether the session was opened at this leader, as opposed to resumed here
         self._newest: _KeptReport | None = None
         self._marks: list[_KeptReport] = []  # Earlier reports, about SLOT_S apart. The window begins at the first.
         self._recent = _NO_SUMS
-        self._skipped: _KeptReport | None = None  # the first report, if it was not read
+        # The first report, if it was skipped; it may still serve as the baseline.
+        self._skipped: _KeptReport | None = None
         self._users: tuple[UserLoad, ...] = ()
         self.moment = _NO_GAUGES
         self.set_aside: tuple[tuple[str, str], ...] = ()  # the original and the new path of each set-aside file
@@ -205,7 +206,7 @@ class MountReports:
         return _KeptReport(now_s, raw, _NO_SUMS)
 
     def recent(self, now_s: float) -> TallySummary:
-        """The sums of the window that ends with the newest report; zeros if that report is old."""
+        """Return the sums over the window that ends with the newest report, or zeros if that report is stale."""
         return self._recent if self._newest is not None and now_s - self._newest.at_s < 2 * WINDOW_S else _NO_SUMS
 
     def recent_users(self, now_s: float) -> tuple[UserLoad, ...]:
@@ -213,7 +214,7 @@ class MountReports:
         return () if self.recent(now_s) is _NO_SUMS else self._users
 
     def recent_tally(self, now_s: float) -> Tally:
-        """The full tally of the window that `recent` sums up. This takes about 0.1 ms."""
+        """Return the full tally, including histograms, for the same window as `recent`. This takes about 0.1 ms."""
         if self._newest is None or self.recent(now_s) is _NO_SUMS:
             return Tally()
         newest, oldest = decoding.decode(MountReport, self._newest.raw), decoding.decode(MountReport, self._marks[0].raw)

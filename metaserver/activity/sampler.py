@@ -9,10 +9,10 @@ from typing import Final
 from keelfs.base.chance import CHANCE
 
 PERIOD_S: Final = 1.0
-#: How many samples of a period use the initial gap. If the last period had fewer than 2 * RUN events, these samples are
-#: consecutive.
+#: The gap is the number of events from one sample to the next. The first RUN samples of a period use the initial gap, which is
+#: 1 if the previous period had fewer than 2 * RUN events.
 RUN: Final = 32
-#: After that, the gaps double every _STEP samples.
+#: After the first RUN samples, the gap doubles every _STEP samples.
 _STEP: Final = 12
 
 

@@ -8,7 +8,8 @@ from typing import Final
 
 from keelfs.protos.latency import Durations
 
-#: A pair of a MountReport field (or LEADER) and the key in that field's map ("" if it is not a map).
+#: Identifies a statistic. The first part is the name of a MountReport field, or LEADER for the leader's own measurements. The
+#: second part is the key within that field, or "" if the field is not a map.
 Key = tuple[str, str]
 
 LEADER: Final = "leader"

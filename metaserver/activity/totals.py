@@ -12,7 +12,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.tally import Tally
 from keelfs.protos.latency import Durations
 
-#: The oldest volumes have their names as labels. The others share OTHER, which is not a valid name of a volume.
+#: The oldest LABELS_MAX volumes use their names as metric labels. The others share OTHER, which is not a valid volume name.
 LABELS_MAX: Final = 100
 OTHER: Final = "_other"
 
@@ -28,7 +28,7 @@ class NodeTotals:
     requests: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
     mounts: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
     reports_ignored: int = 0
-    earlier_recalls: int = 0  # in leaderships that have ended
+    earlier_recalls: int = 0  # the number of lease recalls during this node's earlier leaderships
     labels: dict[int, str] = field(default_factory=dict)  # by volume
 
     def label(self, txn: ReadTxn, volume: int) -> str:

@@ -42,13 +42,18 @@ from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
 from keelfs.protos.user_loads import UserLoad, busiest
 
 LISTED_MAX: Final = 20
-_USERS_MAX: Final = 500  # bounds the list while the mounts are added up, so that each step stays short
+# Limits the list of users while the mount reports are merged, so that each merge step stays short.
+_USERS_MAX: Final = 500
 _NAMES_MAX: Final = 10_000
-_ENTRIES_MAX: Final = 100_000  # entries read to find names; beyond that, a directory is shown by its inode number
+# The most directory entries that are read to find names. Beyond that, a directory is shown by its inode number.
+_ENTRIES_MAX: Final = 100_000
 
 
 def _slowness_s(mount: MountView) -> float:
-    """Return a mount's mean latency, or its longest current wait if it hangs: unfinished requests are not in the mean."""
+    """Return a mount's mean latency, or the age of its oldest unfinished request if the mount hangs.
+
+    The mean alone would hide a hang, because it covers only finished requests.
+    """
     longest_s = mount.moment.longest_wait_ms / 1000
     return max(mean_s(mount.recent.operations, mount.recent.operations_s), longest_s if longest_s >= 1 else 0.0)
 

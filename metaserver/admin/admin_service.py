@@ -62,7 +62,9 @@ from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2, text_names
 _log = get_logger(__name__)
 
 _STALL_BYTES_MAX: Final = 16 << 10
-RENEW_S: Final = 0.1  # debounces the renewal after a repair's steps, so that clients reconnect only once
+# After a repair, the leader rebuilds its tables in memory, which makes clients reconnect. It waits this long for further repair
+# steps first, so that clients reconnect only once.
+RENEW_S: Final = 0.1
 
 
 class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin, ScanAdmin, admin_pb2_grpc.AdminServicer):
@@ -128,7 +130,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await volume_admin.require_keys(self._resources, volume.settings_json, request.settings_json)
         volume_admin.require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
         if volume_admin.leaves_store(volume.settings_json, request.settings_json):
-            # Otherwise a returning mount's truncation would be applied, and the data that it wrote afterwards refused.
+            # Close dormant sessions before the store changes. Otherwise a mount could wake its session and have a pending
+            # truncation applied, while the data that it then wrote to the old store is refused.
             await leader_state.sessions.close_dormant(volume.id)
         async with leader_state.leasing.suspended(volume.id):
             call.require_grants()
@@ -140,8 +143,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
         sessions, volume = self._owner_state().sessions, self._find(request.volume)
-        # A mount that is merely cut off still trusts its caches, and a new leader has no watches for it. So the eviction must
-        # not cut the grace period short.
+        # Wait for the grace period, which the eviction must not cut short. A mount that is merely cut off still trusts its
+        # caches, and a new leader has no watches with which to invalidate them.
         leases = self._owner_state().leases
         while awaited := leases.grace(volume.id):
             await leases.await_recalls(awaited)
@@ -298,7 +301,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
             quotas = await self._quotas(
                 volume, page if tenant is None else tenant.accounts(volume.name, page), call, requested_path(request)
             )
-            # A session does not get the quotas of directories whose paths are hidden from it.
+            # If the call came through a client session, omit the directory quotas whose paths the caller may not see.
             visible = [quota for quota in quotas if quota.kind or quota.path or tenant is None or not tenant.is_session]
             for start in range(0, len(visible), quota_accounts.PER_MESSAGE):
                 yield admin_pb2.QuotaPage(quotas=visible[start : start + quota_accounts.PER_MESSAGE])
@@ -414,7 +417,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         return admin_pb2.RepairReply(changes=result.count)
 
     def _renew_after_repairs(self) -> None:
-        if len(self._repairs):  # a new leadership would fail the step in flight, although the log may still apply it
+        # Wait for the running repair step. Renewing the leadership now would report the step as failed, although it may still
+        # be applied.
+        if len(self._repairs):
             self._renewal.reset(RENEW_S)
         else:
             self._leadership.renew()

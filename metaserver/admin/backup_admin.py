@@ -69,15 +69,20 @@ class BackupAdmin(AdminPortService):
                 if settings.store
                 else "its backups were turned off"
             )
-            with contextlib.suppress(*FAILURES):  # the settings often change because the old store has failed
+            # Ignore errors, because a failure of the old store is a common reason to change the settings.
+            with contextlib.suppress(*FAILURES):
                 async with asyncio.timeout(WAIT_S / 2):
                     reply.former_archive_ended = await in_thread(_end_archive, previous, settings, last_writer, reason)
-        with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
+        # If the first upload fails or is slow, the call still succeeds, and the backup status shows the problem.
+        with contextlib.suppress(FsError):
             await leader_state.archiver.flush(WAIT_S)
         return reply
 
     async def _prepare(self, request: admin_pb2.SetBackupsRequest, previous: BackupSettings | None) -> BackupSettings:
-        """Test the store with this node's credentials, and create an archive unless the store has the current one."""
+        """Test the requested store with this node's credentials, and return the new backup settings.
+
+        A new archive is created unless that store already contains the current archive.
+        """
         if self._resources.changelog is None:
             raise AdminError(
                 errno.EOPNOTSUPP, "no-changelog", "backups need the changelog, and this node has --changelog-size 0"
@@ -210,7 +215,7 @@ def of_volume(leader_state: LeaderState, volume: Volume) -> admin_pb2.VolumeBack
 async def add_status(
     reply: admin_pb2.StatusReply, resources: ServerResources, leader_state: LeaderState, volumes: Sequence[Volume]
 ) -> None:
-    """Add the backups to a leader's status. A cluster that a mirror has replaced has none."""
+    """Add the backup status to a leader's status reply. Nothing is added if a promoted mirror has replaced this cluster."""
     if leader_state.owns_data():
         reply.deletions_held.extend(leader_state.held_deletions.of_all_volumes())
         reply.backup.CopyFrom(status_of(resources, leader_state))

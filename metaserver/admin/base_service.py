@@ -81,7 +81,8 @@ class AdminPortService:
         self._resources = resources
         self._leadership = leadership
         self._txn = resources.store
-        self._walk_turns = asyncio.Lock()  # long walks take turns in `paced`, because any user can start many
+        # Long tree walks share this lock, so that only one runs a step at a time. Any user can start many of them.
+        self._walk_turns = asyncio.Lock()
 
     def require_ready(self) -> None:
         """Refuse calls while the state is being recovered."""
@@ -94,7 +95,7 @@ class AdminPortService:
         return leader.admin if leader is not None else ""
 
     def _require_unstuck(self) -> None:
-        """Send the caller to the other nodes, instead of letting it wait for a disk that hangs."""
+        """Raise AdminError if this node's disk hangs, so that the caller tries another node instead of waiting."""
         if self._resources.replicator.is_stuck():
             raise AdminError(errno.EAGAIN, "not-leader", "this node's disk does not answer; check it, and ask another node")
 
@@ -107,14 +108,14 @@ class AdminPortService:
         return leader_state
 
     def _owner_state(self) -> LeaderState:
-        """The leader's state, for calls that a mirror leaves to its source. Raises AdminError there, and on other nodes."""
+        """Return the leader's state, for calls that a mirror cannot answer. Raises AdminError on a mirror or a follower."""
         if isinstance(leader_state := self._leader_state(), MirrorState):
             message = f"this is a mirror; ask the cluster that owns the data, with --admin {leader_state.source.source}"
             raise AdminError(errno.EROFS, "mirror", message)
         return leader_state
 
     def _original_catalog(self) -> Original:
-        """The catalog, at the first Raft group's leader. Raises AdminError elsewhere."""
+        """Return the authoritative catalog, which only the first Raft group's leader has. Raises AdminError on other nodes."""
         if not isinstance(leader_catalog := self._leader_state().catalog, Original):
             raise referrals.for_call(self._resources, FIRST)
         return leader_catalog

@@ -31,7 +31,8 @@ class Call:
     abort: Callable[..., Awaitable[Any]]
     write: Callable[[Any], Awaitable[None]]
     is_polling: bool = False  # a dashboard page repeats the call, so it must be cheap and not disturb leaseholders
-    #: Raises Denied or AdminError if one of `grants` is gone. Call it after each wait for leaseholders.
+    #: Raises Denied or AdminError if one of `grants` is no longer valid. Handlers call it after each wait for leaseholders,
+    #: because a grant may have been revoked during the wait.
     require_grants: Callable[[], None] = lambda: None
     _interruption: Denied | AdminError | None = None
     _scope: asyncio.Timeout | None = None  # set while the call may be cancelled
@@ -79,8 +80,10 @@ class Call:
         return self.grants[0].role if self.grants else None
 
     def tops(self, volume: str) -> list[int]:
-        """A tenant's directories in a volume. Other callers get an empty list, which stands for the whole volume.
-        Raises Denied, FsError."""
+        """Return the inodes of the directories that a tenant is granted in a volume.
+
+        Other callers get an empty list, which stands for the whole volume. Raises Denied, FsError.
+        """
         if self.tenant is None:
             return []
         if not (scopes := self.tenant.scopes(volume)):
@@ -93,5 +96,6 @@ class AdminConnection(NamedTuple):
 
     caller: RemoteCaller
     close: Callable[[], None]
-    on_authorized: Callable[[RemoteCaller], None]  # called when a call is authorized, and after each review
+    # Called when a call is authorized, and after each periodic recheck of its grants.
+    on_authorized: Callable[[RemoteCaller], None]
     holding: Callable[[int], contextlib.AbstractContextManager[None]]  # counts a request of this size as unfinished

@@ -1,7 +1,8 @@
-"""Which role may make which call of the admin port. A call without a row is refused to everybody (invariant A1).
+"""Which role may make which call of the admin port. A call that is not in RULES is always refused (invariant A1).
 
-An administrator may make every call. An operator gets no file names and no data; dumps, state images and the changelog contain
-both. A caller with mount grants is confined by the call's handler, which gets a Tenant for it.
+An administrator may make every call. An operator must see neither file names nor data, and so gets no dumps, state images or
+changelog records. For a caller with mount grants, the handler receives a Tenant, which it uses to confine the call to the
+granted directories.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ class CallRule(NamedTuple):
     hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
     exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
     logged: bool = False  # the server logs who made the call
-    awaits_proxies: bool = False  # the call changes what mounts see or may do
-    public: bool = False  # a token may make it, and any node relays it to the volume's Raft group
-    at_leader: bool = False  # a public call is also relayed to that group's leader
+    awaits_proxies: bool = False  # the reply waits until the proxies have applied the change, because it affects mounts
+    public: bool = False  # the call accepts a token, and any node relays the call to the volume's Raft group
+    at_leader: bool = False  # for a public call: relay it to the leader of that Raft group
 
 
 def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
@@ -93,7 +94,7 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
         file.path = file.place = _HIDDEN
     if reply.backup.rehearsal_error:
         reply.backup.rehearsal_error = _HIDDEN
-    if reply.backup.rehearsal_warning:  # it may name an imported object, and so a file
+    if reply.backup.rehearsal_warning:  # the warning may contain the key of an imported object, which reveals a file name
         reply.backup.rehearsal_warning = _HIDDEN
 
 
@@ -159,7 +160,8 @@ RULES: Final[dict[str, CallRule]] = {
     "Mirror.List": CallRule(_OPERATOR),
     "Mirror.Report": CallRule(_MIRROR),
     **_rows("Mirror", "Replace Follow Forget", CallRule(_MIRROR, _may_be_promoted, logged=True)),
-    # A replaced source must learn of its successor even if its grants were revoked. Otherwise both would accept writes.
+    # Any node may make this call without a grant. A replaced source must learn of the promotion even if its grants were
+    # revoked. Otherwise the old and the new source would both accept writes.
     "Mirror.Standing": CallRule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
     **_rows("Health", "Check Watch", CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True)),
     "ServerReflection.ServerReflectionInfo": CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True),
@@ -176,7 +178,7 @@ LONG_READS: Final = frozenset(
 )
 _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", CallRule()))
 
-#: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
+#: The calls that a dashboard may make for a visitor: VISITS to show pages, and ACTIONS when the visitor changes something.
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
     | {"Admin.ListGroups", "Admin.Scan"}

@@ -1,9 +1,10 @@
-"""Describes records for people: for each operation, who did what to which path.
+"""Turns changelog records into readable descriptions: for each operation, who did what to which path.
 
-Operations are interpreted by their fields, not by their kinds: `parent` and `name` are a name in a directory, `ino` is an
-inode, the suffix 2 marks the other side, `cred` says who. So new operations in meta.proto or raft.proto are described as well.
-Other fields go into the details, except file contents and secrets. A run, and the create of a finished file, appear as the
-single changes that they stand for.
+Operations are interpreted by their field names, so new operations in meta.proto or raft.proto need no code here. `parent` and
+`name` identify a directory entry, `ino` is an inode, and `cred` is the caller. Fields with the suffix 2 identify the second
+path, such as the target of a rename. All other fields go into the details, except file contents and secrets.
+
+Compound operations (`run` and `create_file`) are shown as the single changes that they consist of.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ _HIDDEN: Final = frozenset(
     | {"path_cookies", "ticket", "stateless"}
 )
 _DETAIL_MAX: Final = 1024
-#: Times that take two fields in a message. The details combine them into unbounded nanoseconds since the epoch.
+#: Times that a message splits into seconds and nanoseconds. The details show each as one number, in nanoseconds since the
+#: epoch.
 _WIDE_TIMES: Final = ("atime", "mtime")
 
 #: Operations without an effect that programs could see in the files.
@@ -49,7 +51,7 @@ _REMOVING: Final = {op.declared.kind for op in types_that(Does.REMOVE_NAME) - ty
 class ChangeFilter(NamedTuple):
     """Selects the changes that a reader asked for.
 
-    `volume` 0 matches all volumes. `below` is an inode that must be changed or contain the change; 0 matches any.
+    `volume` selects one volume, and `below` selects the changes at or below one inode. For both, 0 matches everything.
     `effective_only` selects only changes with a visible effect. `scope` is the mount grant that confines the reader.
     """
 
@@ -60,7 +62,7 @@ class ChangeFilter(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """A single change: the operation's kind and message, the number in its result, and whether it was a no-op.
+    """A single change: the operation's kind and message, its result (such as an inode number), and whether it was a no-op.
 
     For a step of a run, `at_ns` is the step's time and `step` is its position in the run.
     """
@@ -153,7 +155,7 @@ class Describer:
         return _confined(change, trail, new_trail, change_filter.scope, change_filter.below)
 
     async def _trails(self, kind: str, op: Any, ino: int, moment: Moment, *, failed: bool) -> tuple[Trail, Trail]:
-        """Return the trails of the operation's first and second path. NOWHERE stands for a path that it does not have."""
+        """Return the operation's first and second path, each with the inodes along it. A missing path is NOWHERE."""
         paths = self._paths
         parent, name = getattr(op, "parent", 0), getattr(op, "name", b"")
         if parent and name:
@@ -200,8 +202,9 @@ class Describer:
 def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, below: int) -> bytes | None:
     """Return a trail's path as a tenant that watches the directory `below` may see it, or None if it is hidden.
 
-    The permissions that a directory had at the time are unknown. So users see only changes in their own directories, and their
-    own changes in directories that no longer exist. Each path starts with the watched directory as the user has named it.
+    The permissions that a directory had at the time of the change are unknown. So a grant's users see a change only if they own
+    its directory, or if they made the change and the directory no longer exists. Each path starts with the watched directory,
+    spelled as in the request.
     """
     if not scope.shows(trail):
         return None

@@ -33,13 +33,14 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.protocol import wire
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 
-#: The limit on concurrent streams: each takes time on the event loop while there are many changes.
+#: The number of concurrent streams is limited, because each one takes time on the event loop when there are many changes.
 READERS_MAX: Final = 64
 READERS_RESERVED: Final = 16  # how many of these streams are reserved for mirrors and administrators
 HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
-#: A Watch message is sent after the entry that brings it to _MESSAGE_BYTES, or in the middle of an entry at _MESSAGE_BYTES_MAX.
-#: By default, gRPC clients refuse messages above 4 MiB, and could never get past one.
+#: A Watch message is normally sent at the end of an entry, once it has reached _MESSAGE_BYTES. At _MESSAGE_BYTES_MAX it is sent
+#: even in the middle of an entry: by default, gRPC clients refuse messages above 4 MiB, so a reader could never get past that
+#: entry.
 _MESSAGE_BYTES: Final = 64 << 10
 _MESSAGE_BYTES_MAX: Final = 2 << 20
 
@@ -86,7 +87,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 await leases.await_recalls(awaited)
                 leases = self._leader_state().leases
         await self._collect_journals(request.volume, call)
-        call.tops(request.volume)  # first, so that a tenant without a grant does not learn whether the volume exists
+        # Check the grant before the lookup, so that a tenant without one does not learn whether the volume exists.
+        call.tops(request.volume)
         if request.volume:
             self._find(request.volume)
         return changelog_pb2.SyncReply()
@@ -130,7 +132,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.from_now or requested_path(request):
-            await self._read_barrier()  # this node must have what the reader's Sync has collected
+            # Catch up, so that this node has the changes that the reader's preceding Sync call has collected at the leader.
+            await self._read_barrier()
         change_filter = await self._filter_for(request) if call.tenant is None else _tenant_filter(call.tenant, request)
         if change_filter.volume and (position := mirror.find(self._txn)) is not None:
             text = f"a mirror's changelog does not show the changes of a volume; watch its source at {position.source}"
@@ -146,7 +149,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         has_gap = False
         async for piece in self._pieces(after, digest, reader):
             if call.tenant is not None and call.tenant.wider:
-                # Raises once the token's directory is out of reach. A mount's stream ends in that case too.
+                # The caller has a token. This check raises once the token's directory is no longer reachable, which ends the
+                # stream, as it would for a mount.
                 call.tops(request.volume)
             if piece is None:
                 yield self._changes([], after, digest)
@@ -179,7 +183,10 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 return
 
     async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
-        """Refuse a position from before the volume moved to this Raft group, if that can be recognized by its index."""
+        """Refuse a changelog position that dates from before the volume moved to this Raft group.
+
+        Such a position is detected only if its index is before the move or beyond this group's changelog.
+        """
         since = moves.find(self._txn, volume).since
         if request.from_now or not since:
             return

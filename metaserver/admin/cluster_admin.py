@@ -159,9 +159,12 @@ class ClusterAdmin(AdminPortService):
         return await self._finalize(call)
 
     async def _finalize_if_new(self, call: Call) -> None:
-        """Finalize the format before a cluster's first volume, when there is no data that a downgrade would have to keep."""
+        """Raise the format to the newest one if the cluster has never had a volume.
+
+        Such a cluster has no data yet, so it loses nothing by giving up the option of a downgrade.
+        """
         if self._txn.get(keys.FORMAT) is None:
-            with contextlib.suppress(AdminError):  # `keelfs status` says when to finalize
+            with contextlib.suppress(AdminError):  # if this fails, `keelfs status` later reminds the operator to finalize
                 await self._finalize(call)
 
     async def _finalize(self, call: Call) -> admin_pb2.FinalizeReply:
@@ -188,14 +191,14 @@ class ClusterAdmin(AdminPortService):
 
     @answering
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
-        """Log a marker, at which every node computes a digest of its state."""
+        """Log a marker entry. Every node computes a digest of its state when it applies that entry."""
         self._leader_state()
         payload = marks.encode(marks.KeyRange(self._local.end_of(request.previous_index) or marks.redact_key(request.after)))
         return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering
     async def Digest(self, request: admin_pb2.DigestRequest, context: object) -> admin_pb2.DigestReply:
-        """Wait for this node's digest at a marker, and return it."""
+        """Wait until this node has computed the digest for a marker entry of MarkDigest, and return it."""
         wait_s = request.timeout_ms / 1000 or DIGEST_WAIT_DEFAULT_S
         try:
             async with asyncio.timeout(wait_s):
@@ -232,5 +235,6 @@ class ClusterAdmin(AdminPortService):
                 _log.info("a state image was saved", index=image.index, bytes=sent)
             finally:
                 if not saving.cancel() and not saving.cancelled() and saving.exception() is None:
-                    # Freeing a large file takes seconds. Nothing awaits that, so no cancellation can skip it.
+                    # Close the file in a thread, because freeing a large file takes seconds. The close is not awaited, so a
+                    # cancellation cannot skip it.
                     asyncio.get_running_loop().run_in_executor(None, saving.result().file.close)

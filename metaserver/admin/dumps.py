@@ -1,7 +1,8 @@
-"""The admin calls that stream a dump or the slices in use from a child process, and those that load a dump through the log.
+"""The admin calls that dump a volume, list the slices in use, and load a dump.
 
-The client of a load has the file and sends it in batches. Each batch is one log entry, with entries of other clients in
-between. Repeated calls change nothing, so a load can continue after a lost connection, with another leader, or a day later.
+A child process produces dumps and lists of slices. To load a dump, the client reads the dump file and sends it in batches. Each
+batch is one log entry, with entries of other clients in between. Repeated calls change nothing, so a load can continue after a
+lost connection, with another leader, or a day later.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ from keelfs.raft.errors import ReplicationError
 _log = get_logger(__name__)
 
 PIECE_BYTES: Final = 256 << 10
-#: The limit on concurrent dumps: together they may use one or two cores, and each may keep the state's file from reusing pages.
+#: Concurrent dumps are limited, because together they may use one or two cores, and each may keep LMDB from reusing freed
+#: pages.
 DUMPS_MAX: Final = 2
 #: A process that reads the state is stopped after this long without progress, because it keeps old pages from being reused.
 STALL_S: Final = 900.0
@@ -70,7 +72,7 @@ class Dumps:
         self._resources = resources
         self._txn = resources.store
         self._running = 0
-        self._listing = asyncio.Lock()  # one process at a time
+        self._listing = asyncio.Lock()  # only one process lists the slices in use at a time
 
     async def dump(
         self, request: admin_pb2.DumpRequest, leader_state: ElectedState | None

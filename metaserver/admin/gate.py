@@ -1,7 +1,8 @@
 """Authorizes every call of the admin port by the table in call_rules.py, and ends streams whose grant is gone.
 
-The gate uses this node's own state, so status works without a majority. Before it refuses a call, it lets the state catch up.
-The port itself closes connections whose certificate has expired.
+The gate checks grants in this node's own state, so status calls work without a majority. Before it refuses a call, it waits for
+that state to catch up, because the grant may be new. Connections with an expired certificate are closed by the port, not by the
+gate.
 
 A dashboard sends its visitor's login and address with each call. The call then runs under the visitor's grants and name.
 A call with a token runs under the token alone, whatever certificate or token has opened its connection.
@@ -79,7 +80,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         self.relay: Final = relay.Relay(resources.config.tls)
         self._running = CallShares()
         self._running_meta = CallShares()
-        self._reviews = BackgroundTasks()  # one for each streaming call
+        self._reviews = BackgroundTasks()  # one task per streaming call, which rechecks the call's grants
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
@@ -224,7 +225,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
     def _watch_moves(self, method: str, request: object) -> Callable[[], None]:
         """Return a function that raises a referral if the call's volume has moved in the meantime.
 
-        After a move, a long read may have missed keys.
+        The volume's keys are removed from this Raft group after a move, so a long read may have missed some of them.
         """
         name = volume_named(method, request)
         with contextlib.suppress(FsError, CorruptState):  # the handler reports these errors
@@ -279,8 +280,9 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         volume = volume_named(method, request)
         try:
             grants = authorize(method, caller.name, self._policy.call_grants(caller, volume), request)
-            # For a tenant, catch up even after a success: it may have a new grant for another directory, and its calls about
-            # files need a majority anyway. Meta calls skip this, because the leader's session checks the grant.
+            # A tenant's call waits for the state to catch up even if it is already authorized, because the tenant may have a
+            # new grant for another directory. Calls about files need a majority anyway. Meta calls do not wait, because their
+            # session at the leader checks the grant again.
             if method in META or not (grants and grants[0].role is Role.MOUNT and Role.OPERATOR not in RULES[method].roles):
                 return grants
         except Denied as refusal:

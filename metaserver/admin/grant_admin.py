@@ -31,7 +31,8 @@ from keelfs.protos import admin_pb2
 
 _log = get_logger(__name__)
 
-#: With this many unsaved revocations in memory, only administrators may add more. An issuer can make any number of tokens.
+#: Revocations that do not fit into the log are kept in memory. Beyond this many, only administrators may add more, because an
+#: issuer could otherwise fill the memory by creating and revoking tokens.
 SUSPENDED_MAX: Final = 10_000
 
 
@@ -40,14 +41,16 @@ class GrantAdmin(AdminPortService):
 
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
-        self._revoking = asyncio.Lock()  # the last two administrators must not revoke each other
+        # Serializes revocations. Otherwise the last two administrators could revoke each other at the same time.
+        self._revoking = asyncio.Lock()
         self._ballast = Ballast(resources.config.data_dir, resources.config.reserve_bytes)
 
     @answering
     async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
         await self._require_source()
         grant = grants.decode(request.grant_json)
-        if grant.role is Role.MOUNT:  # the new terms may forbid changes that are still in a journal
+        # Collect the journals first, because the new grant may forbid changes that mounts have already accepted.
+        if grant.role is Role.MOUNT:
             await self._collect_journals("" if grant.volume == ALL_VOLUMES else grant.volume)
         result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
@@ -120,12 +123,13 @@ class GrantAdmin(AdminPortService):
     async def MissingCopies(self, request: admin_pb2.MissingCopiesRequest, call: Call) -> admin_pb2.MissingCopiesReply:
         """Report whether the backups or any mirrors still lack a changelog record.
 
-        The call does not wait for them. Waiting callers would use up the concurrent calls that their name needs for further
-        revocations.
+        The call returns at once instead of waiting for the record to be copied. Waiting calls would count against the caller's
+        limit on concurrent calls, and could block its further revocations.
         """
         await self._read_barrier()
         leader_state, index = self._owner_state(), request.index or self._resources.last_record()
-        if is_admin := call.role is Role.ADMIN:  # a tenant must not decide how often the leader uploads
+        # Only an administrator triggers an upload, so that tenants cannot control how often the leader uploads.
+        if is_admin := call.role is Role.ADMIN:
             with contextlib.suppress(FsError):
                 await leader_state.archiver.flush(0)
         behind = [mirror.source if is_admin else "" for mirror in leader_state.followed_by.progress() if mirror.index < index]
@@ -161,7 +165,8 @@ class GrantAdmin(AdminPortService):
             with ignoring(errno.ENOSPC, of=FsError):
                 await self._apply(op, call)
                 return
-            if call.role is Role.ADMIN:  # a tenant must not be able to use up the ballast
+            # Free some reserved disk space and retry. Only administrators may do so, or a tenant could use up the reserve.
+            if call.role is Role.ADMIN:
                 self._ballast.release_for_emergency()
             await self._apply(op, call)
         except FsError as error:

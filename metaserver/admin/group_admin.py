@@ -64,7 +64,8 @@ class GroupAdmin(ClusterAdmin):
     def _set_group_op(self, request: admin_pb2.SetGroupRequest) -> ops.SetGroup:
         """Validate a SetGroup request, and build its operation.
 
-        A new group's founder is this node if it is a member of the group, and otherwise the group's first node.
+        The founder is the node that bootstraps a new group. This node becomes the founder if it belongs to the group. Otherwise
+        the first of the group's nodes does.
         """
         members = {member.name: member for member in self._resources.members()}
         groups = catalog.groups(self._txn)
@@ -113,7 +114,8 @@ class GroupAdmin(ClusterAdmin):
         )
         result = await writes.call(op, by=call.identity)
         if result.errno == errno.EEXIST and (local_place := catalog.local_place(self._txn, name)) is not None:
-            # The first group's own volumes have no place. Record one, so that the caller learns that its volume is outdated.
+            # The name belongs to a volume of the first group, which the catalog normally does not list. List it now, so that
+            # the calling group learns that its own copy of the volume is outdated.
             await writes.call(local_place.op(name, PlaceAction.REGISTER))
         require_success(result)
         return admin_pb2.SetPlaceReply()
@@ -121,8 +123,8 @@ class GroupAdmin(ClusterAdmin):
     async def _require_placed_here(self, name: str, group: int = 0) -> None:
         """Return if this Raft group should create the volume, and otherwise raise a referral.
 
-        The first group refers the caller to the group that it has chosen, and any other group refers it to the first. `group`
-        is the group that the caller asked for, or 0.
+        The first group chooses a group for the volume, and refers the caller there. Any other group refers the caller to the
+        first group. `group` is the group that the caller asked for, or 0.
         """
         leader_catalog, own_group = self._leader_state().catalog, self._resources.config.group
         if not referrals.has_groups(self._resources):
@@ -135,5 +137,5 @@ class GroupAdmin(ClusterAdmin):
         elif catalog.local_place(self._txn, name) is None and not (
             catalog.may_create(self._txn, name) and group in (0, own_group)
         ):
-            await leader_catalog.settle(name)  # the place may be that of a destroyed volume
+            await leader_catalog.settle(name)  # the catalog may still list a destroyed volume of this name in this group
             raise referrals.for_call(self._resources, FIRST)

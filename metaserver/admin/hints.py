@@ -31,7 +31,7 @@ _WAITING: Final = 0.1  # a latency counts only if programs wait for at least thi
 
 
 class MountView(NamedTuple):
-    """A mount as the leader sees it at `now_s`. `version` and `ttl_s` are the leader's."""
+    """A mount as the leader sees it at `now_s`. `version` is the leader's release, and `ttl_s` is its session timeout."""
 
     session: LiveSession
     moment: MountGauges
@@ -296,7 +296,7 @@ def _claim_or_volume(directory: Directory) -> str:
 
 
 def about_hot(hot: Sequence[Directory]) -> list[Hint]:
-    """The hints about directories that several mounts change, so that none can hold a lease on them."""
+    """Return hints about contended directories. Several mounts change these, so no mount can keep an exclusive lease."""
     return [
         Hint(
             cause="contended-directory",
@@ -333,7 +333,7 @@ def about_overhead(overhead: Overhead, *, shows_names: bool) -> Hint:
 
 
 def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark) -> Hint:
-    """The hint about a nearly full quota. `mark` names the Kubernetes claim whose size the quota is, if any."""
+    """Return the hint about a nearly full quota. If the quota enforces a Kubernetes claim's size, `mark` names that claim."""
     (ratio, kind, number), (persistent_volume, claim) = fullest, mark
     subject = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
     text = f"The {subject} in volume {volume} uses {ratio:.0%} of its quota."

@@ -1,4 +1,4 @@
-"""Describes an inode for `keelfs file info`: its paths, its objects, and the mounts that hold it."""
+"""Describes an inode for `keelfs file info`: its paths, its objects, and the mounts that have it open or leased."""
 
 from __future__ import annotations
 

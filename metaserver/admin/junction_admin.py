@@ -50,7 +50,7 @@ async def change(
 
 
 async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str, int], None]:
-    """The target and the inode of each junction at or below a directory, in the order of the targets."""
+    """Yield the target volume's name and the inode of each junction at or below the directory `top`, sorted by name."""
     is_inside, after, levels = {top: True}, "", 0
     while page := list(islice(junctions.of_volume(txn, volume, after), _PAGE)):
         for after, ino in page:

@@ -1,4 +1,8 @@
-"""The Mirror service: status, store and promotion of a mirror; the list of this cluster's mirrors; calls between clusters."""
+"""The Mirror service.
+
+It reports a mirror's status, sets its store and promotes it, lists a source's mirrors, and answers calls between clusters. The
+*owner* is the cluster that accepts writes: the source, or a mirror after its promotion.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,9 @@ _log = get_logger(__name__)
 
 #: How long a planned promotion waits for entries that the source has acknowledged and this cluster lacks.
 CATCH_UP_S: Final = 20.0
-_FENCE_S: Final = 5.0  # added to the lease period, during which the source may wait for a dead leaseholder
+# The timeout for fencing the source is this much longer than the lease period, because the source may wait that long for a dead
+# leaseholder.
+_FENCE_S: Final = 5.0
 _POLL_S: Final = 0.05
 _LAG_WAIT_S: Final = 3.0
 #: Ends all streams after the store has changed, because mounts learn the location of the data only when they attach.
@@ -60,11 +66,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         return reply
 
     def _names(self, mirror_info: mirror.Mirror) -> list[str]:
-        """Return the names of this mirror's volumes, if it mirrors only some of its source's."""
+        """Return the names of the mirrored volumes, or an empty list if this cluster mirrors all volumes of its source."""
         return [volume.name for volume in reads.volumes(self._txn) if volume.id in mirror_info.volumes]
 
     def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
-        """Return the status of a cluster that is not a mirror: which cluster it has replaced, and which has replaced it."""
+        """Return the status of a cluster that is not a mirror, including its predecessor and its successor as the owner."""
         reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn), unfinished=switchover.unfinished(self._txn))
         predecessor, fence = succession.predecessor(self._txn), succession.fence(self._txn)
         if predecessor is not None and isinstance(leader_state, LeaderState) and leader_state.predecessor is not None:
@@ -75,7 +81,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if fence is not None:
             reply.handing_over = bool(fence.former_store)
             reply.replaced_by, reply.replaced_by_cluster = fence.source, fence.cluster
-            # If the former source took its data back, it has none of the changes that this cluster made.
+            # If the former source was forced to become the owner again (`_take_back`), it has none of the changes that this
+            # cluster made after its promotion.
             took_back = (
                 predecessor is not None and predecessor.cluster == fence.cluster and not (fence.index or reply.handing_over)
             )
@@ -103,7 +110,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         complete = self._has_reached_fence(follower)
         if not complete and not request.force:
             await self._require_small_lag(follower)
-        # Fence the source even if its fence record is already here, because it may have taken its data back since.
+        # Fence the source even if its fence record has already arrived here, because the source may since have become the owner
+        # again (`_take_back`).
         if not request.force and await self._fence_source(mirror_info, follower):
             await self._catch_up(follower)
             complete = True
@@ -126,7 +134,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         _log.warning(
             "this cluster has replaced its source", source=mirror_info.source, index=mirror_info.index, complete=complete
         )
-        # The caller adopts the objects next, which a mirror's leader would refuse. So wait until this node leads as the owner.
+        # The caller's next step is to adopt the objects, which the leader refuses while it still acts as a mirror. So wait
+        # until this node has switched to leading as the owner.
         await self._leadership.settled()
         return changelog_pb2.PromoteReply(index=mirror_info.index, epoch=result.first, complete=complete)
 
@@ -214,7 +223,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 await source.call(
                     "Replace", changelog_pb2.ReplaceRequest(cluster=mirror_info.cluster, owner=owner), LEASE_S + _FENCE_S
                 )
-                follower.prefer(source.leader)  # an intermediate mirror does not forward the fence record
+                # Follow the source directly, because an intermediate mirror does not forward the fence record.
+                follower.prefer(source.leader)
         except CallFailed as error:
             if follower.source_report.trouble and error.reason in ("", "not-leader"):
                 return False
@@ -242,7 +252,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             ) from error
 
     def _has_all(self) -> bool:
-        """Whether everything applied is complete here, including file data."""
+        """Whether this mirror has the file data of all entries that it has applied."""
         mirror_info = mirror.find(self._txn)
         return mirror_info is None or mirror.complete_up_to(self._txn)[0] >= mirror_info.index
 
@@ -305,7 +315,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 if leader_state.has_ended:
                     raise not_leader(self.leader_admin())
                 _log.info("this cluster hands its data over to a mirror", mirror=fence.cluster, at=fence.source)
-                # The time 0 leaves the state's time unchanged, because it must stay equal to the mirror's.
+                # Log the fence with the time 0, which leaves the state's time unchanged. That time must stay equal to the
+                # mirror's.
                 await promotion.log_alone(self._resources, fence, 0, call.identity)
         return changelog_pb2.HandOverReply()
 

@@ -1,4 +1,7 @@
-"""The admin calls that move a volume: three for the command, and one by which the source group sends its steps."""
+"""The admin calls that move a volume from one Raft group (the source) to another (the target).
+
+MoveVolume, AbortMove and GetMove serve the command. The source calls MoveStep at the target for each step of a move.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,9 @@ from keelfs.protos import admin_pb2
 
 #: The limit on concurrent moves out of one group. Each scans all keys of the group.
 COPIES_MAX: Final = 4
-#: A target accepts keys only while its free disk space is at least this multiple of the reserve. Its state file never shrinks,
-#: so if a move filled the disk, changes to its other volumes would be refused even after an abort. Keys that are not written
-#: yet, and the removal of the copy, need space too.
+#: A target accepts keys only while its free disk space is at least this multiple of `reserve_bytes`. The state file never
+#: shrinks, so if a move filled the disk, the target would refuse changes to its other volumes even after an abort. The margin
+#: also covers keys that are not on disk yet, and the removal of the partial copy.
 _RESERVES: Final = 4
 _STEPS: Final = ("receive_volume", "raise_numbers", "leave_volume")
 
@@ -95,7 +98,10 @@ class MoveAdmin(GroupAdmin):
             require_success(result)
 
     async def _remove_copy(self, leader_state: LeaderState, volume: Volume, group: int) -> None:
-        """Remove a group's outdated copy. A group never does that by itself, because clients may have written to the copy."""
+        """Remove an outdated copy of the volume from `group`.
+
+        A group never removes such a copy by itself, because clients may have written to it.
+        """
         step = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, created_ns=volume.created_ns)
         try:
             if quarantine.find(self._txn, volume.id) is not None:
@@ -150,13 +156,13 @@ class MoveAdmin(GroupAdmin):
             return ops.Result(errno.ENOSPC, f"{shortage}; free space there, or choose another group")
         if op.step != Receive.ACTIVATE and self._resources.pressure.overloaded:
             await self._resources.pressure.below_limit()
-        # After this step, the source forgets the volume's name. The catalog must have the new place by then, or clients could
-        # not find the volume.
+        # After this step, the source forgets the volume's name. The catalog must list the volume's new group by then, or
+        # clients could not find the volume.
         if op.step == Receive.RELEASE and not await leader_state.catalog.settle(check_volume_name(op.name)):
             return ops.Result(errno.EAGAIN, "the first Raft group has not recorded the volume's new place yet")
         result = await leader_state.writes.call(op, by=by)
-        # After this answer, the source removes its keys, and so do its mirrors. So the target's mirrors and backup must have
-        # the volume first.
+        # After this answer, the source and its mirrors delete their copies of the volume. So the target's mirrors and backup
+        # must have the volume first.
         if op.step == Receive.ACTIVATE and not result.errno:
             assert isinstance(leader_state, LeaderState), "a mirror refuses every step"
             since, mirrors = moves.find(self._txn, op.volume).since, leader_state.followed_by.progress()

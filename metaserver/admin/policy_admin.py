@@ -31,7 +31,7 @@ from keelfs.metaserver.lifecycle.slice_objects import require_keys
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, policy_pb2
 
-#: The limit on policies per volume. The leader keeps a report for each.
+#: The number of policies per volume is limited, because the leader keeps a report in memory for each.
 POLICIES_MAX: Final = 20_000
 PAGE: Final = 100
 
@@ -46,7 +46,10 @@ class _Target(NamedTuple):
 
 
 class _PolicyRoot(NamedTuple):
-    """A directory with a policy. If the request's target is inside it, `below` has the path components down to the target."""
+    """A directory with a policy.
+
+    If the requested path is inside this directory, `below` has the path components from the directory down to that path.
+    """
 
     top: Inode
     path: bytes
@@ -124,7 +127,8 @@ class PolicyAdmin(AdminPortService):
     async def _require_room(self, volume: int, scope: GrantScope | None) -> None:
         """Check that the caller may add a policy.
 
-        A tenant may use only half of the slots that others have not taken, so that it cannot exhaust them.
+        A volume allows POLICIES_MAX policies. A tenant may use only half of those that others have not used, so that one tenant
+        cannot exhaust the limit.
         """
         existing = [ino async for ino in paced(policy_index.of_volume(self._txn, volume))]
         limit = POLICIES_MAX
@@ -141,7 +145,7 @@ class PolicyAdmin(AdminPortService):
             raise FsError(errno.ENOSPC, f"{problem}; set one on a directory further up")
 
     async def _list_write_class(self, volume: str, name: str, call: Call) -> None:
-        """Add a class to the volume's `write_classes` if it is new there, which makes the volume's clients attach again."""
+        """Add a storage class to the volume's `write_classes` unless it is listed. Adding one makes clients attach again."""
         record = self._find(volume)
         if name not in write_classes_in(parse_object(record.settings_json)):
             change = ops.SetVolume(record.id, json.dumps({"write_classes": [name]}))
@@ -172,8 +176,8 @@ class PolicyAdmin(AdminPortService):
     def _target_to_change(self, volume: str, path: bytes, call: Call) -> _Target:
         """Return the directory whose policy the caller wants to change, if the caller may do so.
 
-        A tenant must not gain rights this way. It must be able to remove the files itself, and it must not override a policy
-        that it cannot change.
+        Setting a policy must not give a tenant new rights. So the tenant must already be allowed to remove the files, and must
+        not override an outer policy that it cannot change.
         """
         target = self._target(volume, path, call)
         if not target.inode.is_dir:

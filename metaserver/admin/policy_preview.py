@@ -49,7 +49,10 @@ class PolicyPreview:
     async def pages(
         self, top: Inode, path: bytes, policy: DirectoryPolicy, below: tuple[bytes, ...] = ()
     ) -> AsyncGenerator[policy_pb2.PreviewPage, None]:
-        """Yield the due files under the policy of the directory `top`, which is at `path`. `below` is passed to `due.due`."""
+        """Yield the files that are due under the policy of the directory `top`, which is at `path`.
+
+        `below` limits the search to the subdirectory with these path components.
+        """
         if not below and not self._may_enter(top):
             return
         page, size = policy_pb2.PreviewPage(), 0

@@ -1,6 +1,7 @@
 """One page of a volume's trash, the newest removals first, at a cost that does not depend on the size of the trash.
 
-A position is three cookies: of the hour, of the owner in it, and of the entry there (core/tree/trash.py).
+The trash has three levels: a directory for each hour, in it one for each user, and in that the removed entries
+(core/tree/trash.py). A position consists of one readdir cookie for each level.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
 SHOWN_MAX: Final = 50
-READ_MAX: Final = 50_000  # trash entries read per page; as many again may be read to find their paths
+# The most trash entries that are read for one page. The same limit applies to the directory entries that are read to find their
+# paths.
+READ_MAX: Final = 50_000
 _STEP: Final = 500
 _LEVELS: Final = 3
 
@@ -98,7 +101,8 @@ def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_DirE
     end = 0
     if inode is not None:
         end = inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
-    first = next((keys.number_at(key, 9) for key, _ in txn.scan(keys.listings(directory))), end)  # older ones were evicted
+    # Stop at the oldest remaining entry, because earlier cookies belong to evicted entries.
+    first = next((keys.number_at(key, 9) for key, _ in txn.scan(keys.listings(directory))), end)
     for top in range(end, first, -_STEP):
         removals = []
         for key, value in txn.scan(keys.listings(directory), keys.listing(directory, max(top - _STEP, FIRST_COOKIE) - 1)):

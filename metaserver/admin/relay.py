@@ -1,8 +1,8 @@
 """Relays a call to the leader, or to another Raft group.
 
-The next node authorizes the call by the original caller's name and address. It trusts the relaying node to report them, which
-is safe because nodes are administrators anyway. A token is verified again. A call that may have arrived is never resent, and
-its errors are returned unchanged.
+The receiving node authorizes the call by the original caller's name and address. It trusts the relaying node to report these,
+which is safe because nodes are administrators anyway. If the call has a token, the receiving node verifies it again. A call
+that may have arrived is never resent, and its errors are returned unchanged.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _OPTIONS: Final = (
 
 
 def original_caller(policy: Policy, connected: RemoteCaller, metadata: Mapping[str, str]) -> RemoteCaller:
-    """The caller for whom a node has relayed the call, or else the connected one. Raises Denied."""
+    """Return the original caller if a node has relayed the call, and otherwise `connected`. Raises Denied."""
     if CALLER_KEY not in metadata:
         return connected
     if not policy.is_own_node(connected):
@@ -62,7 +62,8 @@ class Relay:
 
     def __init__(self, tls: TlsFiles | None) -> None:
         self._tls = tls
-        # Keyed by address and certificates. A renewal opens a new channel, because calls may still be using the old one.
+        # Keyed by address and certificates. After a certificate renewal, a new channel is opened and the old one is kept,
+        # because calls may still be using it.
         self._channels: dict[tuple[str, PemBytes | None], grpc.aio.Channel] = {}
         self._failed_s: dict[str, float] = {}  # when each address last failed
 
@@ -96,16 +97,21 @@ def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str
     if len(hops) >= HOPS_MAX:
         raise AdminError(errno.EAGAIN, "unavailable", "the nodes do not agree yet on which of them has to answer; try again")
     onward = [(key, metadata[key]) for key in (ADDRESS_KEY, LOGIN_KEY, TOKEN_KEY) if key in metadata]
-    # Omit a token's identity: without the token's limit, it would get all the grants of its name.
+    # Do not forward the identity of a token's bearer. An identity alone does not carry the token's limit, so it would get all
+    # grants of its name.
     identity = caller.identity if caller.token is None else ""
     onward.append((CALLER_KEY, f"{caller.address} {identity}".strip()))
     return [*onward, NO_RELAY if RELAY in metadata.items() else (HOPS_KEY, hops + "+")]
 
 
 async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
-    """Copy a relayed call's replies. Its caller's deadline or cancellation cancels this task, and so the call."""
+    """Send the replies of a relayed call to the original caller.
 
-    def check_route() -> None:  # otherwise a leader that hangs or is cut off would block the call for a long time
+    If that caller cancels or its deadline passes, this task is cancelled, which also cancels the relayed call.
+    """
+
+    # Abandon the call when the leader changes. Otherwise an old leader that hangs or is cut off would block it for a long time.
+    def check_route() -> None:
         if route.is_current():
             alarm.set(_CHECK_S)
         else:

@@ -34,7 +34,7 @@ NAME_SCANS_MAX: Final = 2
 USER_SCANS_MAX: Final = 1
 #: How long a child process waits in total for its caller to read.
 SLOW_CALLER_TIMEOUT_S: Final = 20.0
-#: A caller gets a piece at least this often.
+#: The caller gets a message at least this often, even if there are no new results.
 HEARTBEAT_S: Final = 2.0
 
 
@@ -64,7 +64,7 @@ class ScanAdmin(AdminPortService):
             scan.result()
 
     def _scan_order(self, request: ScanRequest, call: Call) -> ScanOrder:
-        """Validate a request, and build the order for the child process. Raises AdminError, FsError, Denied."""
+        """Validate a request, and build the instructions for the child process. Raises AdminError, FsError, Denied."""
         top, scope = self._visible_inode(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
         if not top.is_dir:
             raise AdminError(errno.ENOTDIR, "bad-path", "this is not a directory; `keelfs file info` describes one file")

@@ -1,6 +1,6 @@
 """The calls of the admin port that a session may make too (session/admin_calls.py). None of them changes a file.
 
-They run in the same handlers, with the session's grant as the tenant's only one.
+They run in the same handlers as on the admin port. The caller is treated as a tenant that has only the session's grant.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ async def _replies(resources: ServerResources, handler: Any, kind: type[Message]
 def _sees_owners(policy: Policy, permit: Permit) -> bool:
     """Return whether the session may see the accounts of its own users and groups.
 
-    These accounts cover the whole volume, so the session's name needs a grant for the whole volume. A token for one directory
-    must also list its users, or its bearer could claim to be any user.
+    These accounts cover the whole volume, so the caller's name needs a grant for the whole volume. If a token narrows that
+    grant to one directory, the token must also be limited to specific users. Otherwise its bearer could claim to be any user.
     """
     caller, path = permit.caller.as_mount(permit.path)
     mount_grant = policy.mount_grant(caller, permit.volume, path)

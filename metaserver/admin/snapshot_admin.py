@@ -61,7 +61,10 @@ def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
 async def change(
     txn: ReadTxn, leader_state: ElectedState, directory: Inode, scope: GrantScope | None, encoded: bytes, by: str
 ) -> pb.Response:
-    """Create or delete a snapshot of this directory: as root, or as its owner if a grant excludes root. Raises FsError."""
+    """Create or delete a snapshot of this directory. Raises FsError.
+
+    The change runs as root, or as the directory's owner if the grant excludes root.
+    """
     request, kind = _decoded(encoded, ("create_snapshot", "delete_snapshot"))
     message, guard = getattr(request, kind), _guard(WithSnapshots(txn), scope)
     message.cred.CopyFrom(pb.Cred(uid=directory.uid if guard is not None and guard.excludes_root else 0, skip_checks=True))
@@ -90,7 +93,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
     url = f"keel://{resources.clients()}/{volume}/{quote_from_bytes(path.strip(b'/'))}"
     command = (*PYTHON, "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
-        if await process.wait():  # its few lines of output fit into the pipes
+        if await process.wait():  # waiting before reading cannot deadlock, because the output fits into the pipes
             raise FsError(errno.EIO, (await process.last_error_line()).removeprefix("keelfs: "))
         return await process.read(16384)
 
@@ -108,7 +111,7 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
 def _guard(view: WithSnapshots, scope: GrantScope | None) -> Guard | None:
     """Return a tenant's guard, or None for an administrator.
 
-    Even a plain grant needs a guard here, because there is no session to confine it to its volume.
+    Even a grant for a whole volume needs a guard here, because there is no session that confines the caller to that volume.
     """
     if scope is None:
         return None

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from keelfs.tls.verified import Verified
 
 _PATH_ENTRIES_MAX: Final = 10_000  # directory entries that may be read to find the names of directories
-#: The most queue entries counted for a status; a longer queue is reported as at least this.
+#: A status counts at most this many orphans or pending deletions, so a count at this limit is a lower bound.
 _COUNT_MAX: Final = 100_000
 _PAGE: Final = 1000
 _OVERHEADS_MAX: Final = 20
@@ -116,8 +116,8 @@ def _orphans(txn: ReadTxn, leader_state: ElectedState | None, *, brief: bool) ->
 def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> list[changelog_pb2.KnownMirror]:
     """Describe this cluster's mirrors.
 
-    The list is empty if a position is damaged, or if this cluster is itself a mirror, whose stored positions belong to its
-    source.
+    The list is empty if the record of a mirror's position is damaged. It is also empty if this cluster is itself a mirror,
+    because the records in its state then describe the mirrors of its source.
     """
     try:
         if mirror.find(resources.store) is not None:
@@ -140,7 +140,8 @@ async def reply(
     volumes, tls_status = list(reads.volumes(store)), resources.policy.trust.standing
     reason = leader_state.writes.space_short if leader_state is not None else None
     fence = succession.fence(store)
-    if fence is not None and not fence.former_store:  # the pause of a switchover is reported in the evidence instead
+    # A fence with `former_store` only pauses writes for a switchover, which `status.evidence` reports instead.
+    if fence is not None and not fence.former_store:
         reason = succession.text(fence)
     status = admin_pb2.StatusReply(
         version=__version__,

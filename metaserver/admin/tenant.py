@@ -1,4 +1,4 @@
-"""What a caller with mount grants may see and change through the admin port, or a session's calls (session_calls.py).
+"""What a caller with mount grants may see and change in admin calls, including those of sessions (session_calls.py).
 
 A path is compared with the grants before it is looked up, and an inode outside them is reported as missing. So no answer
 reveals what exists outside (invariant A2).
@@ -67,9 +67,9 @@ class GrantScope:
             raise Denied("you may not list this directory, so its usage is hidden; check its mode and owner")
 
     def is_own(self, identity: str) -> bool:
-        """Whether the identity is the caller's, or one of its tokens.
+        """Whether `identity` belongs to the caller or to one of the caller's tokens.
 
-        This is never true for a session, whose user may share the mount's identity with other users.
+        This is always false for a call through a session, because several users may share the mount's identity.
         """
         return not self.is_session and RemoteCaller(identity).name == self.grant.name
 
@@ -102,18 +102,21 @@ class GrantScope:
 class Tenant:
     """A caller and its mount grants. Every method may raise Denied or FsError.
 
-    A session may act for a plain user, who must not guess inode numbers. So it has to name files by their paths."""
+    A call through a session must name files by their paths. It may come from a plain user, who could otherwise reach files by
+    guessing inode numbers.
+    """
 
     txn: ReadTxn
     name: str
     grants: tuple[Grant, ...]
     session_top: int = 0  # if the caller is a session: the inode of its grant's directory
-    sees_owners: bool = False  # it may see the accounts of its grants' users and groups
-    wider: tuple[Grant, ...] = ()  # if the caller has shown a token: its name's grants, which `grants` narrow
+    sees_owners: bool = False  # whether the caller may see the quota accounts of its grants' users and groups
+    # For a caller with a token, the grants before the token narrowed them to `grants`. Empty without a token.
+    wider: tuple[Grant, ...] = ()
 
     @property
     def is_session(self) -> bool:
-        """Whether the caller sees only what a session sees. A token shows no more here than it does on a mount."""
+        """Whether the restrictions of sessions apply. They also apply to tokens, which must reveal no more than on a mount."""
         return bool(self.session_top or self.wider)
 
     def scopes(self, volume: str) -> list[GrantScope]:
@@ -131,7 +134,10 @@ class Tenant:
         return sorted(scopes, key=lambda scope: (-len(scope.grant.path), scope.grant.volume != volume))
 
     def _is_within_reach(self, volume: str, grant: Grant, top: Inode) -> bool:
-        """Whether the grant that a token narrows reaches the token's directory itself; see `Permits.outer_grants`."""
+        """Whether a token's directory `top` is reachable under the wider grant that the token narrows. True without a token.
+
+        Otherwise a token could bypass a directory that the grant's users may not search (see `Permits.outer_grants`).
+        """
         if not self.wider:
             return True
         if (outer := covering_grant(self.wider, volume, grant.path)) is None:
@@ -173,7 +179,7 @@ class Tenant:
         return inode.ino
 
     def owners(self, volume: str) -> list[tuple[int, int]]:
-        """Return the (kind, number) of the user and group accounts of a tenant that may see only its own."""
+        """Return the (kind, number) of the tenant's own user and group accounts, if it is limited to seeing these."""
         grants = [
             scope.grant for scope in self.scopes(volume) if scope.limits_users and (self.sees_owners or not scope.grant.path)
         ]
@@ -181,7 +187,7 @@ class Tenant:
         return sorted(users | {(QUOTA_GROUP, gid) for grant in grants for gid in grant.groups})
 
     def accounts(self, volume: str, accounts: list[OwnedAccount]) -> list[OwnedAccount]:
-        """The accounts that this tenant's list of quotas may include."""
+        """Return those of `accounts` that this tenant may see when it lists quotas."""
         subtrees = [scope.subtree for scope in self.scopes(volume)]
         if any(subtree.is_whole for subtree in subtrees):
             return accounts

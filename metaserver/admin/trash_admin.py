@@ -117,7 +117,10 @@ async def restore(
 
 
 async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.RestoreMove, by: str) -> ops.Result:
-    """Rename an entry out of the trash. A step submits all its renames at once, so they share a log entry, in order."""
+    """Rename an entry out of the trash.
+
+    `restore` runs a batch of these calls concurrently, so that the renames share one log entry and keep their order.
+    """
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)
     except FsError as error:
@@ -126,6 +129,7 @@ async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Re
         return ops.Result(errno.EINVAL, f"directory {move.directory} is not in the volume's trash")
     result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, RENAME_RESTORE, ops.ROOT), by=by)
     if not result.errno and len(move.entry) == NAME_MAX and result.inode is not None:
-        # ENODATA is ignored: it means that the name fit exactly, and was not truncated.
+        # Remove the xattr that holds the full name of a truncated entry. ENODATA is ignored, because it means that the name fit
+        # exactly.
         await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))
     return result

@@ -30,7 +30,7 @@ _DESTROY_STEP: Final = 500
 
 
 async def require_keys(resources: ServerResources, settings_json: str, changes_json: str) -> None:
-    """Refuse presigned URLs that would not work, before any mount depends on them."""
+    """Raise AdminError if the changed settings need presigned URLs, but this server cannot sign working ones for the store."""
     if store := store_to_sign_for(settings_json, changes_json):
         try:
             await buckets.required(resources.config.buckets).check(store)
@@ -46,7 +46,7 @@ def _mounts(leader_state: LeaderState, volume: Volume) -> int:
 def require_no_mounts_to_encrypt(leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
     if "encryption" in encodings_in(changes_json) - encodings_in(volume.settings_json):
         clients = _mounts(leader_state, volume)
-        if clients:  # they have no key, so they could no longer write
+        if clients:  # existing mounts lack the volume key, so they could no longer write
             raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
 
 
@@ -82,7 +82,8 @@ async def destroy(
         for session in [session for session in leader_state.sessions if session.volume == volume.id]:
             await leader_state.sessions.close(session, expired=True)
         if request.begin_only:
-            # Without this wait, a restore could bring the volume back without its objects.
+            # The caller deletes the objects next, so wait until the backups record the destruction. Otherwise a restore could
+            # bring the volume back without its objects.
             if leader_state.archiver.is_on:
                 await leader_state.archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
             return admin_pb2.DestroyVolumeReply()
@@ -119,8 +120,11 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str, limi
 
 
 async def _forget_slices(txn: ReadTxn, leader_state: LeaderState, volume: Volume) -> int:
-    """Remove a destroyed volume's slices from the delete queue, because no session can attach to it to delete them. All
-    their objects are below `<volume>/` in its store, and the command that destroys the volume removes them."""
+    """Remove a destroyed volume's slices from the delete queue, and return their number.
+
+    No client can attach to the volume any more, so none could process these deletions. Instead, the command that destroys the
+    volume removes all objects below `<volume>/` in the store.
+    """
     count = 0
     async for page in status.pending_deletion_pages(txn, wire.FINISHED_MAX):
         if slices := tuple([deletion.slice for deletion in page if deletion.volume == volume.id]):

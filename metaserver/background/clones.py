@@ -1,14 +1,16 @@
-"""Makes clones: the leader's work between a client's Clone and its answer.
+"""Executes the Clone requests of clients at the leader.
 
-A clone is a copy of a snapshot. The leader creates one unless the source is in one, walks through it, and logs steps that build
-the copy in a hidden place. The client's own operation comes last and moves the copy into place. So the log grows in small
-steps, in proportion to the number of entries, and the copy appears completely or not at all.
+A clone is copied from a snapshot. Unless the source is already inside a snapshot, the leader creates a temporary one. It then
+walks the snapshot, and logs steps that build the copy in a hidden place. The client's own operation comes last and moves the
+copy into place. So the log grows in small steps, in proportion to the number of entries, and the copy appears completely or not
+at all.
 
 Rules
- - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without an await, so the
-   log has it before any FinishDeletes of its slices. If the snapshot is gone after a step, the clone fails.
- - When a clone fails, its partial copy is removed like a removed tree (sweeper.py). A new leader does this before it makes
-   clones, so two clones never share a key.
+ - The snapshot protects the slices that the copy needs, but the snapshot itself may be deleted. So each step is read and
+   submitted without an await in between, which puts the step into the log before any FinishDeletes of its slices. If the
+   snapshot is gone after a step, the clone fails.
+ - When a clone fails, sweeper.py deletes its partial copy like any removed tree. A new leader drops all partial copies before
+   it starts any clone, so two copies never have the same key (session, seq).
  - A Clone that is sent again, with the same seq, joins the one in progress or gets its result.
  - `CLONES_MAX` run at a time; others wait.
 """
@@ -59,9 +61,9 @@ CLONES_MAX: Final = 4
 #: Limits of one step.
 STEP_PIECES: Final = 128
 STEP_BYTES: Final = 512 << 10
-#: How many times a clone is tried. The source file may be moved out of its directory just before the snapshot is taken.
+#: How many times a clone is tried. An attempt fails if the source file leaves its directory just before the snapshot is taken.
 _ATTEMPTS: Final = 3
-_PARENTS_MAX: Final = 4  # how many directories of a hard-linked file have their barriers compared
+_PARENTS_MAX: Final = 4  # how many parents of a hard-linked file `_source_barriers` considers
 RETRY_S: Final = 1.0
 
 _Key = tuple[int, int]
@@ -118,7 +120,7 @@ class _Clone:
 
 
 class Clones:
-    """All clones of one leadership, which cancels the `tasks` at its end."""
+    """All clones of one leadership. When the leadership ends, it cancels `tasks`."""
 
     def __init__(
         self,
@@ -141,7 +143,7 @@ class Clones:
     def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
         """Execute a client's Clone. `done` is called as described in Writes.submit.
 
-        `turns` are the semaphores of the client's budgets, which the clone holds while it runs.
+        `turns` are semaphores that limit the client's concurrent clones. The clone holds them while it runs.
         """
         if self.join(item.session, item.seq, done):
             return
@@ -299,7 +301,8 @@ class Clones:
     async def _place(self, clone: _Clone, op: ops.Clone) -> Result:
         """Log the client's operation, which moves the copy into place.
 
-        The losses are logged with it, so that any leader can report them to a repeated request.
+        `op.losses` lists the protections of the source that the copy lacks. It is logged too, so that any leader can report the
+        losses when the request is repeated.
         """
         request = wire.decode_request(clone.request)
         request.clone.losses = op.losses
@@ -308,8 +311,11 @@ class Clones:
         return await answer
 
     async def _drop(self, key: _Key) -> None:
-        """Remove a partial copy. This is logged even if none is visible: an earlier step with unknown outcome may still be
-        applied, but not after this operation."""
+        """Remove a partial copy.
+
+        The removal is logged even if the state shows no copy. An earlier step with an unknown outcome may still be applied, and
+        the removal then follows it in the log.
+        """
         while True:
             try:
                 await self._writes.call(ops.DropClone(*key))
@@ -322,9 +328,10 @@ class Clones:
 
 
 def _source_barriers(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permissions]:
-    """Return the barriers above a source, both inside its snapshot and on the path to the snapshot.
+    """Return the permissions of the ancestor directories that restrict access to the source, but not to the copy.
 
-    For a file with several names, the directory with the fewest barriers counts.
+    These *barriers* may be inside the source's snapshot or on the path to it. For a file with several hard links, the path with
+    the fewest barriers counts.
     """
     view, top, snapshot = source.view, source.top(), source.view.snapshot
     parents = list(ancestors.parents_of(view, top)) or [0]

@@ -3,8 +3,8 @@
 These are the oldest entries of each account above its budget, and then of each volume above its capacity
 (core/space/budgets.py). sweeper.py proposes the steps.
 
-Applied operations mark the accounts to check. A periodic survey of all budgets finds the rest, for example after a change of
-leader.
+An account is checked when an applied operation may have taken it over its limit. A periodic survey of all budgets finds the
+accounts that were missed, for example after a change of leader.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ class Evictions:
         self._volumes: set[int] = set()
         self._bounded: set[int] = set()  # volumes that have a capacity, and had something in the trash
         self._later: dict[bytes, int] = {}  # accounts that are added to `_accounts` after _LATER_S
-        # The last evicted turn of each account. Scans start there, or they would have to skip all the deleted keys.
+        # The `Victim.turn` that was last evicted for each account. Scans start there, or they would have to skip all the
+        # deleted keys.
         self._evicted: dict[bytes, int] = {}
 
     @property

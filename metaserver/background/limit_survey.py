@@ -1,7 +1,7 @@
 """Periodic survey of all accounts of a volume, of which there may be millions.
 
 It runs in small steps with long pauses, so that it does not delay requests. It finds
- - accounts above a soft limit, for `keelfs status` and the log. Requests report these accounts with their current values;
+ - accounts above a soft limit, for `keelfs status` and the log. A status request reads their current values again;
  - the fullest quota of each kind, for metrics and hints, and the directories that are nearly full, for the dashboard;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve quota (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
@@ -35,7 +35,7 @@ from keelfs.protos import admin_pb2, text_names
 INTERVAL_S: Final = 20.0
 PAUSE_FACTOR: Final = 50  # the pause, as a multiple of the last survey's duration
 REPORTED_MAX: Final = 1000
-_LEVELS_MAX: Final = 16  # a quota that is deeper than this in a removed tree is still reported
+_LEVELS_MAX: Final = 16  # how many levels `_is_false_alarm` walks up; a deeper quota in a removed tree is still reported
 
 _log = get_logger(__name__)
 
@@ -92,7 +92,10 @@ def _any_ratio(account: AccountRecord) -> float | None:
 
 
 def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedAccount) -> bool:
-    """Whether this is a nearly full directory of a removed tree, which keeps its quotas although nobody writes to it."""
+    """Whether the account is a nearly full directory in a removed tree.
+
+    Such a directory keeps its quota, but needs no warning, because nothing writes to it.
+    """
     if account.kind != QUOTA_DIRECTORY or (_any_ratio(account.held) or 0.0) < NEARLY_FULL:
         return False
     try:
@@ -188,7 +191,7 @@ class LimitSurvey:
         return self._fullest.get(volume, ())
 
     def exceeded(self) -> list[admin_pb2.Quota]:
-        """The accounts that the survey found above a soft limit and that still are."""
+        """Return the accounts that exceeded a soft limit in the last survey and still exceed it."""
         quotas = []
         for (volume_id, kind, number), path in self._exceeded.items():
             try:

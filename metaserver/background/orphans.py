@@ -1,9 +1,13 @@
-"""Orphans: inodes without a name, which are reaped when no session holds them open any more.
+"""Reaps orphans (inodes without a name) once no session has them open.
 
-The state has an index of orphans. This module keeps a copy in memory, read once at the start and updated from the results of
-every entry, so that no search is needed. Reaping is logged (`Reap`) in batches, together with the next entry: a program that
-removes many files does not wait for it, and the next operation finds the space free. After a start, nothing is reaped until
-every earlier session has reconnected or expired, because only the clients know which files they have open.
+The state has an index of orphans. To avoid searching it, this module keeps a copy in memory, which is loaded once and then
+updated from the results of every entry.
+
+Reap operations are batched, and join the next log entry. So a program that removes many files does not wait for the reaping,
+and its next operation finds the space free.
+
+A new leader reaps nothing until every earlier session has reconnected or expired, because only the clients know which files
+they have open.
 """
 
 from __future__ import annotations
@@ -133,7 +137,7 @@ class Orphans:
             for ino in list(islice(self._ready, BATCH)):
                 del self._ready[ino]
                 volume = self._orphan_of(ino)
-                if not volume:  # already removed (directories always are), or cannot be reaped now
+                if not volume:  # the inode is already gone, as a removed directory always is, or cannot be reaped now
                     self._orphans.discard(ino)
                     self._reaping.discard(ino)
                 elif not self._is_open(ino):  # otherwise it was reopened, and `freed` will queue it again

@@ -37,11 +37,11 @@ _PAUSE_FACTOR: Final = 200  # the pause, as a multiple of the last survey's dura
 #: A volume is reported if it stores this many times its live data, and has at least OLD_BYTES_MIN of old data.
 RATIO: Final = 3
 OLD_BYTES_MIN: Final = 16 << 20
-#: How many records are sampled from a volume's trash, and how many from its snapshots. At most a quarter come from one hour or
-#: one snapshot.
+#: How many records are sampled from a volume's trash, and how many from its snapshots. At most a quarter come from one hourly
+#: directory of the trash, or from one snapshot.
 SAMPLE_MAX: Final = 8000
-#: The largest factor by which a directory's sampled bytes are scaled up. A sample that needs more has missed the large files,
-#: and must not blame a directory.
+#: The largest factor by which a directory's sampled bytes are extrapolated. If a larger factor is needed, the sample has missed
+#: the large files, and could blame the wrong directory.
 _SCALE_MAX: Final = 1000
 _LEVELS_MAX: Final = 32
 
@@ -110,7 +110,10 @@ class _VolumeSurvey:
         return overhead
 
     async def _sample(self, parts: Counter[int], records: Callable[[int], Iterator[_Record]], total: int) -> int:
-        """Read the largest hours or snapshots, and note where their data was. Returns how much of `total` is really stored."""
+        """Sample the largest `parts`, which are snapshots or hourly directories of the trash.
+
+        Adds their data to `_old_bytes`, and returns an estimate of how many of the `total` counted bytes are really stored.
+        """
         sample = (record for part, _ in (+parts).most_common(SAMPLE_MAX) for record in islice(records(part), SAMPLE_MAX // 4))
         counted, stored = 0, Counter[int]()
         async for record in paced(islice(sample, SAMPLE_MAX)):
@@ -122,7 +125,7 @@ class _VolumeSurvey:
         return stored.total() * total // counted
 
     async def _hours(self) -> AsyncIterator[tuple[int, int]]:
-        """Yield the inode and the size of each hour of the trash."""
+        """Yield the inode and the size of each hourly directory of the trash."""
         if (top := trash.of_volume(self._txn, self._volume.id)) is not None:
             async for _, entry in paced(islice(self._scan(keys.listings(top.ino)), SAMPLE_MAX)):
                 hour = codec.entry_ino(entry)
@@ -153,7 +156,7 @@ class _VolumeSurvey:
             yield _Record(directory, sum(extent.length for extent in with_data if extent.slice in live))
             for extent in with_data:
                 if extent.slice not in live:
-                    # Versions and clones divide a slice's bytes among them. The owners of a pack each have their own part.
+                    # Split a shared slice's size evenly among the snapshot versions, clones or packed files that refer to it.
                     share = extent.size // (1 + slices.further_owners(txn, extent.slice))
                     yield _Record(directory, extent.length, min(extent.length, share))
 
@@ -174,7 +177,10 @@ class _VolumeSurvey:
             overhead.path = (await DirectoryPaths(self._txn, entries_max=SAMPLE_MAX).of([ino]))[ino]
 
     def _live_ancestors(self, ino: int) -> list[int]:
-        """List the live directories from the root down to this one, or to where it was removed. Empty if unknown."""
+        """Return the live directories from the root down to `ino`, or an empty list if they are unknown.
+
+        If `ino` was removed, the list ends at its nearest former ancestor that still exists.
+        """
         txn, chain = self._txn, list[int]()
         for _ in range(_LEVELS_MAX):
             if ino in (0, self._volume.root):

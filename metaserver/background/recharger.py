@@ -1,4 +1,4 @@
-"""Finishes charging a file's new size to its directories, if it has hard links in very many (core/ops/recharge.py).
+"""Finishes charging a file's new size to its directories, for files with very many hard links (core/ops/recharge.py).
 
 The backlogs are in the state, so a new leader continues them. The files take turns, one step each.
 """
@@ -47,14 +47,19 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: Backgroun
 
 
 def _is_here(txn: ReadTxn, key: bytes) -> bool:
-    """Whether the file's volume is not being moved. If the inode is missing outside a move, `_step` reports the damage."""
+    """Return False while the file's volume is being moved to or from this Raft group.
+
+    If the inode is missing and no move explains that, return True, so that `_step` reports the damage.
+    """
     volume = volumes.of_key(txn, key)
     return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 
 
 async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare, ino: Ino, after: int) -> bool:
-    """Log one step, after recalling the leaseholders whose headroom it may take (invariant L3). Returns whether it
-    succeeded."""
+    """Log one Recharge step, and return whether it succeeded.
+
+    If the step could use up quota that is set aside for leaseholders, their leases are recalled first (invariant L3).
+    """
     inode, headroom = load_known(txn, ino), leases.headroom
     scope = headroom.scope(inode.volume, ancestors.parents_of(txn, inode, after))
     cost_bytes = bytes_of(inode) * inode.nlink

@@ -1,8 +1,8 @@
 """Decides which snapshots a schedule creates and deletes. The functions are pure, so a new leader decides the same way.
 
-The time of day determines a snapshot's name and the start of a period. Retention counts snapshots in the order of their
-numbers, and the steady time enforces a minimum interval between them. So a wrong clock can at most halve the time that they
-cover, and cannot stop the schedule.
+The time of day determines a snapshot's name and the start of a period. Retention does not use it, but keeps the snapshots with
+the highest numbers. Two snapshots must also be at least half a period apart in steady time. So a wrong clock can at most halve
+the time span that the snapshots cover, and cannot stop the schedule.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, st
         if in_period:
             is_new = name != _name(period, in_period[-1].created_ns)
             age_ns = steady_ns - in_period[-1].steady_ns
-            # The second limit is for a clock that stands still, or is set back again and again.
+            # After two periods of steady time, create a snapshot even if the clock shows no new period. The clock may stand
+            # still, or be set back again and again.
             if age_ns < (length_ns // 2 if is_new else 2 * length_ns):
                 continue
         names = chain([name], (b"%s.%d" % (name, number) for number in count(2)))

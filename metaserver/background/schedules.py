@@ -1,8 +1,8 @@
 """Creates and deletes the snapshots of schedules, as schedule_rule.py decides.
 
-Everything that this needs is in the state, so a new leader can continue. Schedules run one at a time, with a pause after each
-schedule and each operation, which spreads a large number of them over minutes. At most TURNS_MAX schedules of one identity run
-in a round, and the rest in later rounds.
+The schedules are stored in the state, so a new leader can continue them. They run one at a time, with a pause after each
+schedule and each operation, which spreads a large number of schedules over minutes. At most TURNS_MAX schedules of one identity
+run in a round, and the rest in later rounds.
 """
 
 from __future__ import annotations
@@ -144,7 +144,8 @@ class Schedules:
             return
         due = plan(keep._asdict(), existing, self._time.wall_ns(), self._writes.now_ns)
         for number in due.delete:
-            if schedule.of_directory(txn, volume.id, ino) != keep:  # the user may want to keep more now
+            # The schedule has changed meanwhile, and may now keep this snapshot.
+            if schedule.of_directory(txn, volume.id, ino) != keep:
                 return
             await self._delete(volume.id, number)
         if not due.create or not await self._is_reachable(volume, ino):
@@ -179,9 +180,9 @@ class Schedules:
         return False
 
     async def _path(self, volume: Volume, ino: int, last: bytes) -> bytes:
-        """Return the directory's path, by which users find its snapshots after its removal.
+        """Return the directory's path. Snapshots record it, so that users can find them after the directory is removed.
 
-        The previous path `last` is tried first, because a search lists all ancestors.
+        The previous path `last` is tried first, because finding a path means listing all ancestor directories.
         """
         if resolve_path(self._txn, volume.root, last) == ino:
             return last

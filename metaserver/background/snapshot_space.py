@@ -1,7 +1,8 @@
-"""Sums up what snapshots keep, and stops them from filling the reserve of a disk that is nearly full.
+"""Sums up the space that snapshots retain, and keeps them from using up the reserve of a nearly full metadata disk.
 
-Such a disk still admits removals, because they usually free space. But a removal from a snapshot's tree saves the inode, and
-the metadata grows. So during a shortage, snapshots may take only a part of the space that was left when it began.
+Removals are still allowed on such a disk, because they usually free space. But removing a file that a snapshot covers saves a
+copy of its inode, so the metadata grows. During a shortage, snapshots may therefore use only a part of the space that was free
+when the shortage began.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Checks every second whether the node's disk is short of space, and frees space by shrinking the ballast and the changelog.
+"""Checks every second whether the node's disk is short of space, and frees space if it is.
+
+Space is freed by shrinking the changelog and the ballast, a file that only reserves disk space (store/ballast.py).
 
 The state's file never shrinks, so its unused pages count as free space. Otherwise no deletion could end a shortage. A shortage
 ends only when the free space exceeds the reserve by a margin, or the server would switch back and forth with every deletion.
@@ -70,7 +72,8 @@ async def report_disk(resources: ServerResources) -> None:
         await asyncio.sleep(INTERVAL_S)
         replicator.record_wait(Wait.CHECKPOINT, checkpointer.wait_s)
         with contextlib.suppress(OSError, StoreError):  # a broken disk stops the node at its next write
-            # This margin is wider than that of SpaceWatch. It also rules out a successor whose disk is about to be full.
+            # Report the disk as full a little earlier than SpaceWatch does. This also keeps a node whose disk is almost full
+            # from being chosen as the next leader.
             is_full = checkpointer.full or room_bytes(resources) < resources.config.reserve_bytes * 9 // 8
             replicator.record_wait(Wait.SPACE, math.inf if is_full else 0.0)
 

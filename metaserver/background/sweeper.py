@@ -36,9 +36,10 @@ _log = get_logger(__name__)
 
 #: Inodes per step. A step blocks requests for about 10 ms.
 STEP: Final = 500
-#: How many steps one volume gets before the other volumes have their turn.
+#: How many steps one volume gets before the sweeper continues with the other volumes.
 TURN_STEPS: Final = 200
-#: With more open files than this, they are not checked one by one; every removed file becomes an orphan first.
+#: With more open files than this, the sweeper does not check which of them it removes. Instead, it turns every removed file
+#: into an orphan, which is reaped once it is not open.
 HELD_MAX: Final = 5000
 INTERVAL_S: Final = 10.0
 _NEVER: Final = (1 << 63) - 1

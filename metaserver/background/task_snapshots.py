@@ -1,6 +1,7 @@
 """Temporary snapshots, which give a clone or a dump a consistent view of a tree while it runs.
 
-Users neither see them nor pay for them. They count against no limit, and the next snapshot may use the same slot.
+Users do not see these snapshots, and they count against no quota or limit. Their slots in the snapshot catalog can be reused at
+once.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class TaskSnapshots:
     def __init__(self, txn: ReadTxn, writes: Writes) -> None:
         self._txn = txn
         self._writes = writes
-        self._in_use: set[bytes] = set()  # names
+        self._in_use: set[bytes] = set()  # the names of the snapshots that running tasks use
 
     @contextlib.asynccontextmanager
     async def of(self, volume: int, directory: int) -> AsyncGenerator[SnapshotView, None]:

@@ -29,7 +29,9 @@ async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volu
     Each inode whose user or group has limits becomes a trash entry of its own, deepest first. If the leader changes meanwhile,
     the remaining inodes stay charged to their owners.
     """
-    levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
+    # Each level has a directory, the cookie at which its listing continues, and the operation that removes the directory
+    # itself.
+    levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]
     steps: list[ops.RemoveTree] = []
     while levels and (inode := find(txn, top)) is not None and inode.flags & TRASHED:
         directory, after, own_removal = levels.pop()
@@ -56,9 +58,10 @@ async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volu
 
 
 def moves_per_entry(txn: ReadTxn, directories: Sequence[int]) -> int:
-    """Return how many of the first moves from or to `directories` fit into one log entry.
+    """Return how many renames fit into one log entry, counting from the start of `directories`.
 
-    A move updates the accounts of all ancestors, so deep directories allow fewer.
+    `directories` has the source or target directory of each rename. A rename updates the accounts of all ancestors, so fewer
+    renames fit if the directories are deep.
     """
     levels = 0
     for count, ino in enumerate(directories[:MOVES_STEP], 1):

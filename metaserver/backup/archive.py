@@ -132,8 +132,11 @@ class Latest(NamedTuple):
 
 
 class Earlier(NamedTuple):
-    """An earlier backup: a volume as of the index `at` of a timeline. Its own slices are all below `next_slice`. `number`
-    orders the backups of a volume, because `time` may come from a wrong clock."""
+    """An earlier backup: a volume as of the index `at` of a timeline.
+
+    All slices that the volume had written by then are numbered below `next_slice`. Backups are ordered by `number`, because
+    `time` may come from a wrong clock.
+    """
 
     uuid: str
     time: str
@@ -193,7 +196,7 @@ def chain(after: int, segments: Iterable[ArchiveSegment]) -> list[ArchiveSegment
 def archives_in(store: ObjectStore) -> dict[str, str]:
     """Map the ID of each archive in a store to the ID of its recovery key. Raises ObjectStoreError.
 
-    If an archive's record is lost, the key's ID is read from another of its objects.
+    The key's ID is normally read from the object `clusters/ID`. If that object is lost, another object of the archive is used.
     """
     object_keys, listing = dict[str, str](), store.list(f"{FOLDER}/")
     while (info := next(listing, None)) is not None:
@@ -201,7 +204,7 @@ def archives_in(store: ObjectStore) -> dict[str, str]:
             object_keys[match[1]] = info.key
         elif match := _ANY.fullmatch(info.key):
             object_keys.setdefault(match[1], info.key)
-            if isinstance(store, Seekable):  # skip the rest of this archive: "0" follows "/"
+            if isinstance(store, Seekable):  # skip the rest of this archive's keys ("0" is the character after "/")
                 listing = store.list_after(f"{FOLDER}/", f"{FOLDER}/{match[1]}0")
     return {name: bytes(store.get(key, 0, _KEY_AT))[len(_MAGIC) :].hex() for name, key in object_keys.items()}
 
@@ -213,7 +216,8 @@ class Archive:
         """Open the archive with the ID `name`, using the recovery key `secret`."""
         self.store: Final = store
         self.id: Final = name
-        # Objects that audits have found damaged. A replacement has a new modification time, so it does not match.
+        # Objects that audits have found damaged. A rewritten object has a new modification time, so it no longer matches its
+        # entry here.
         self.damaged: Final[set[ObjectInfo]] = set()
         self._secret = secret
         self._naming_key = hmac.digest(secret, b"KeelFS names of backups", "sha256")
@@ -234,15 +238,17 @@ class Archive:
         return True
 
     def end(self, cluster_id: str, reason: str) -> bool:
-        """Record that the cluster whose first Raft group has this ID no longer writes here. Returns False, and records
-        nothing, if another cluster has replaced it."""
+        """Record that a cluster no longer writes to this archive. `cluster_id` is the ID of its first Raft group.
+
+        Returns False, and records nothing, if another cluster has taken over the archive.
+        """
         own_timelines = [timeline for timeline in self.timelines(1)[-1:] if is_timeline_of(timeline, cluster_id)]
         for timeline in own_timelines:
             self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=reason))
         return bool(own_timelines)
 
     def ending(self) -> str:
-        """Return why the archive's newest cluster has stopped writing here, or "" if it has recorded no end."""
+        """Return why the last cluster that wrote to this archive has stopped, or "" if it has not called `end`."""
         for timeline in self.timelines(1)[-1:]:
             with suppress(ArchiveDamaged):
                 return self._get(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote).text
@@ -273,7 +279,10 @@ class Archive:
         return self._get(self._signed(f"timelines/{group}/{timeline}"), changelog_pb2.ArchivedTimeline)
 
     def add_timeline(self, group: int, cluster_id: str, description: changelog_pb2.ArchivedTimeline) -> str:
-        """Begin a timeline for the Raft cluster with this ID, which supersedes the clusters of all earlier timelines."""
+        """Begin a timeline for the Raft cluster with this ID, and return its name.
+
+        The clusters that wrote the earlier timelines then count as replaced.
+        """
         timeline = timeline_after(self.timelines(group), cluster_id)
         self.put_timeline(group, timeline, description)
         return timeline
@@ -419,7 +428,7 @@ class Archive:
         self._get(key, Empty)
 
     def save_damaged(self, group: int) -> None:
-        """Record the `damaged` objects for the group's later leaders, because listings do not show such damage."""
+        """Save `damaged` in the store for the group's later leaders, which could not see this damage in a listing."""
         self._put(f"{self._root}damaged/{group}", changelog_pb2.ArchiveNote(text=json.dumps(sorted(self.damaged))))
 
     def load_damaged(self, group: int) -> None:

@@ -5,13 +5,15 @@ Rules:
 - The upload position is kept only in the store. A new leader reads it there, and so does this leader after any failure.
 - The newest timeline is continued only by its own Raft cluster, at the store URL where it was written, and only if the local
   changelog continues it. Otherwise a new timeline begins.
-- An entry that encounters or repairs damage ends the timeline. The base may be older than the damage, and replaying that entry
-  would then give a different result. The entry's record is flagged and never uploaded to that timeline, so the next leader
-  notices it too.
+- A log entry that encounters or repairs damage ends the timeline. The base may be older than the damage, so replaying the entry
+  on that base could give a different result. The entry's changelog record is flagged and never uploaded to that timeline, so
+  the next leader also finds the flag and begins a new timeline.
 - A cluster that finds a newer timeline than its own has been replaced, and stops writing.
-- A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader registers as the
-  timeline's writer. A leader that later finds another writer there begins a new timeline, which replaces the other server.
-- Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete.
+- A server that runs on a copy of a single server's data directory has the same cluster ID, and could continue the same
+  timeline. So each leader registers as the timeline's writer. A leader that later finds another writer registered begins a new
+  timeline, which makes the other server stop writing.
+- The objects of deleted files are kept until the archive has recorded the deletion (`needed_ns`). So the latest archived state
+  never refers to missing objects.
 - If the archive's store and a volume's store are both full, deletions would wait forever. The leader then lets them proceed. A
   restore, or the fsck that it asks for, reports the data that is missing as a result.
 - Each base after a timeline's first is written only once the archived log has reached it. So a base proves how far the log
@@ -83,7 +85,7 @@ class _Outdated(MetaserverError):
 
 
 class _End(NamedTuple):
-    """The end, in the store, of the newest timeline that has a base.
+    """The point up to which the store has the newest timeline that has a base.
 
     `log_bytes` is the size of the log after `base`. `is_last` is false if the store has a later base or segment that cannot be
     used.
@@ -171,13 +173,15 @@ class Archiver:
         self._damage_index = 0  # the last entry that encountered damage
         self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
         self._writer = secrets.token_hex(8)
-        self._registered_in = ("", "")  # the archive and the timeline in which it has registered as the writer
+        # The archive and the timeline for which this leadership is registered as the writer.
+        self._registered_in = ("", "")
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
         self._waiting = _WaitingStores()
         self.timeline: Timeline | None = None
         self.stalled: Timeline | None = None
-        self.unlisted: Final[set[Earlier]] = set()  # backups that are about to be listed, and need their bases
+        # New backups that the store does not list yet; pruning must keep their bases.
+        self.unlisted: Final[set[Earlier]] = set()
 
     # --- for the rest of the leader ---
 
@@ -211,10 +215,10 @@ class Archiver:
         return None if self.has(self._needed_index) else self._archived_ns
 
     def deletable_ns(self, store: str) -> int | None:
-        """Return the limit of `needed_ns` for the slices in the store at this URL.
+        """Like `needed_ns`, but for the slices in the store at this URL.
 
-        This also registers the store as waiting, so that its deletions are released if both it and the archive's store are
-        full.
+        This also registers the store as waiting. If both this store and the archive's store are full, its deletions are then
+        allowed without waiting for the archive.
         """
         if (needed_ns := self.needed_ns()) is None:
             return None
@@ -271,9 +275,10 @@ class Archiver:
         await self._news.until(lambda: not self._wants_base, limit_s)
 
     async def may_repair(self, timeline: Timeline) -> bool:
-        """Return False if another server has taken over the timeline, because it may have deleted objects on purpose.
+        """Return whether this leader may repair the timeline.
 
-        Raises ReplicationError or one of FAILURES, in particular if this leader or its cluster was replaced.
+        It may not if another server has become the writer, because that server may have deleted objects on purpose. Raises
+        ReplicationError or one of FAILURES, in particular if this leader or its cluster was replaced.
         """
         await in_thread(partial(timeline.require_own, may_be_lost=True))
         has_rival = await self._has_other_writer(timeline.archive, timeline.base)
@@ -368,7 +373,8 @@ class Archiver:
         """Register this leadership as the timeline's writer, unless it already has."""
         archive, base = timeline.archive, timeline.base
         if self._registered_in != (archive.id, base.timeline):
-            # The next check retries. Failing here would keep backups from being deleted in a full store.
+            # Ignore a failure, which the next check retries. Raising here would make it impossible to delete backups from a
+            # full store.
             with contextlib.suppress(ObjectStoreError):
                 await in_thread(archive.set_writer, base.group, base.timeline, self._writer)
                 self._registered_in = archive.id, base.timeline
@@ -415,7 +421,10 @@ class Archiver:
         return base.at < self._damage_index
 
     def _require_current(self, archive: Archive) -> None:
-        """Raise _Outdated if the settings now name another archive. Its recovery key must not be uploaded to `archive`."""
+        """Raise _Outdated if the settings now name another archive.
+
+        The state then contains the new archive's recovery key, which must not be uploaded to the old `archive`.
+        """
         if backups.archive_id(self._txn) != archive.id:
             raise _Outdated
 
@@ -503,7 +512,7 @@ class Archiver:
         self.timeline, self._archived_index, self._archived_ns = None, -1, -1
 
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
-        """Release the deletions that wait in full stores, after the archive's store has refused a write."""
+        """Handle a full archive store: let the waiting deletions proceed in all stores that are full, and set `stalled`."""
         full = await self._waiting.find_full(settings.store, self._clock())
         if backups.settings(self._txn) != settings:
             raise _Outdated
@@ -531,7 +540,7 @@ class Archiver:
                     self._news.notify_all()
                 await in_thread(prune, timeline, list(self.unlisted))
                 self._wants_pruning, self._base_error = False, ""
-            except (FsError, _Outdated):  # `run` reports why the log has not reached the base
+            except (FsError, _Outdated):  # the log upload has not caught up with the base, and `run` reports why
                 await asyncio.sleep(INTERVAL_S)
             except FAILURES as error:
                 self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
@@ -554,7 +563,9 @@ class Archiver:
         """
         resources = self._resources
         self._require_current(archive)
-        point = Point(resources.last_record(), self._txn.digest)  # any later entries are Raft's own, and change nothing
+        # Any entries after the last changelog record are internal to Raft and change nothing, so the current digest matches
+        # that record.
+        point = Point(resources.last_record(), self._txn.digest)
         description = changelog_pb2.ArchivedBase(
             digest=point.digest,
             created_ns=resources.time.wall_ns(),
@@ -654,7 +665,10 @@ def _is_full(url: str) -> bool:
 
 
 def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:
-    """Whether a cluster with this epoch was promoted after these timelines began, for example by taking its data back."""
+    """Whether a cluster with this epoch was promoted after these timelines began.
+
+    This includes a replaced source that has become the owner of its data again.
+    """
     try:
         return all(epoch > archive.describe_timeline(group, timeline).epoch for timeline in timelines)
     except ArchiveDamaged:
@@ -702,7 +716,10 @@ def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
 
 
 def keep_end(archive: Archive, group: int) -> None:
-    """Preserve the latest state of a Raft group that no cluster continues, by listing it as a backup of each volume."""
+    """Keep the latest state of a Raft group restorable, by listing it as an earlier backup of each volume.
+
+    This is for a group that no cluster will continue.
+    """
     if (end := _find_end(archive, group)) is not None:
         _list_end(archive, end)
 
@@ -733,7 +750,7 @@ def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
     if current in bases or (bases and not current.nonce):
         newest = current if current.nonce else bases[-1]
         keep = retention.needed_bases(bases, newest, [*earlier, *unlisted])
-        if keep != bases:  # before deleting any base, check whether it is the fallback for a damaged one
+        if keep != bases:  # before deleting a base, check whether a restore needs it in place of a damaged base
             usable = [base for base in bases if _is_usable(archive, base)]
             keep += retention.needed_bases(usable, newest, [*earlier, *unlisted])
         archive.remove_bases(current.group, keep)

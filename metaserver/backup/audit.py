@@ -23,9 +23,10 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: The pause between two audits, and the time after which one is overdue. Together they stay below two minutes.
+#: The pause between two audits. An audit that runs longer than this is reported as too slow. So a problem is reported within
+#: two minutes.
 INTERVAL_S: Final = 50.0
-#: The limits of one audit: objects that it reads back, bases of earlier backups besides the newest, and volumes.
+#: One audit reads back at most READS_MAX objects, and checks at most _OLDER_BASES_MAX older bases and _VOLUMES_MAX volumes.
 READS_MAX: Final = 32
 _OLDER_BASES_MAX: Final = 2
 _VOLUMES_MAX: Final = 4
@@ -44,7 +45,8 @@ class ArchiveCheck:
         self.archive: Final = archive
         self.damage = self.failure = ""
         self.unusable: frozenset[Earlier] = frozenset()
-        self._intact: set[ObjectInfo] = set()  # an overwritten object gets a new time, so it is read again
+        # The objects that were read back successfully. An overwritten object has a new modification time, so it is read again.
+        self._intact: set[ObjectInfo] = set()
         self._due_bases: list[Base] = []
         self._assessed: set[ObjectInfo] = set()  # the damaged objects that `unusable` takes into account
 
@@ -110,7 +112,7 @@ class Audits:
         self._check: ArchiveCheck | None = None
 
     def _current(self) -> ArchiveCheck | None:
-        """The findings in the archive that the archiver writes, if there is one."""
+        """Return the findings for the current archive, or None while the archiver has no timeline."""
         if (timeline := self._archiver.timeline) is None:
             return None
         if self._check is None or self._check.archive is not timeline.archive:

@@ -1,7 +1,7 @@
-"""Reads the listings from which restore_plan.py decides. All calls block, and raise ObjectStoreError.
+"""Reads the store listings from which restore_plan.py plans a restore. All calls block, and raise ObjectStoreError.
 
-The log is listed last, so that a running cluster's new bases and backups are never ahead of it. It is listed only from the
-chosen base on, because the store keeps a week or more of log.
+The log is listed last. Otherwise a running cluster could add a base or a backup beyond the listed log, which would look like a
+gap. The log is listed only from the chosen base on, because the store keeps a week or more of it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Ear
         if timeline > bases[0 if target.until_ns else -1].timeline:
             with suppress(ArchiveDamaged):
                 begun_ns[timeline] = archive.describe_timeline(group, timeline).created_ns
-        # A writer registers only after its first base, so such a timeline was in use.
+        # This timeline has no base now. But a writer registers only after the first base is written, so a timeline with a
+        # writer was in use and has lost its base.
         if timeline > bases[-1].timeline and archive.writer(group, timeline):
             reached.append((timeline, 0))
     return ArchiveListing(archive.store.url, bases, begun_ns, reached)

@@ -62,7 +62,8 @@ class Rehearsals:
             directory.mkdir(0o700, exist_ok=True)
             environment = child_process.environment(config) | {"TMPDIR": str(directory.absolute())}
             async with child_process.running(command, env=environment, piped=True) as process:
-                code = await process.wait()  # its few lines of output fit into the pipes
+                # Waiting before reading cannot deadlock, because the output fits into the pipes.
+                code = await process.wait()
                 error_line = await process.last_error_line()
         except OSError as error:
             return str(error)

@@ -4,8 +4,9 @@ Restores, rehearsals, `backup list` and the leader's audit all use this module. 
 
 Rules
  - A plan never leaves its timeline. An older base of that timeline may stand in for a damaged one.
- - Bases and earlier backups are published only after the log has reached them. So a log that ends before one has lost its end.
- - A later timeline that has only its record comes from a restore that never started, and is ignored.
+ - A base or an earlier backup is published only after the archived log has reached its index. So if the log ends before such an
+   index, segments were lost.
+ - A later timeline that was registered but has no other objects is ignored. It comes from a restore that never started.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple
 from keelfs.base.wording import time_text
 from keelfs.metaserver.backup.archive import ArchiveDamaged, ArchiveSegment, Base, Earlier, chain, timeline_number
 
-#: The precision of a time that a message suggests.
+#: The precision of the --until times that error messages suggest.
 TICK_NS: Final = 10**6
 
 
@@ -37,7 +38,8 @@ class ArchiveListing:
     url: str
     bases: Sequence[Base]  # the oldest first
     begun_ns: Mapping[str, int] = field(default_factory=dict)  # when each timeline began, if that is known
-    reached: Sequence[tuple[str, int]] = ()  # timelines that were in use, each with an index that its log once had
+    # Timelines that were in use, each with an index that its log is known to have reached.
+    reached: Sequence[tuple[str, int]] = ()
     segments: Sequence[ArchiveSegment] = ()
     damage: Mapping[Base, str] = field(default_factory=dict)  # why these bases cannot be read
 
@@ -58,7 +60,10 @@ class RestorePlan(NamedTuple):
 
 
 def plan_restore(listing: ArchiveListing, target: RecoveryTarget, start: Base | None = None) -> RestorePlan:
-    """Plan a restore. `start` is the state that it has already reached, if any. Raises ArchiveDamaged if no base is usable."""
+    """Plan a restore. Raises ArchiveDamaged if no base is usable.
+
+    `start` is the state that a restore in progress has already rebuilt, if any.
+    """
     base, backup = start or choose_base(listing, target), target.backup
     log = [segment for segment in listing.segments if segment.timeline == base.timeline]
     segments = [segment for segment in chain(base.at, log) if backup is None or max(segment.after, base.at) < backup.at]
@@ -96,8 +101,8 @@ def choose_base(listing: ArchiveListing, target: RecoveryTarget) -> Base:
 def is_overtaken(bases: Sequence[Base], target: RecoveryTarget, state: Base) -> bool:
     """Whether a running cluster has pruned the log that continues `state`, or has replaced its timeline.
 
-    `bases` are the cluster's current bases. They are enough to tell, because a cluster keeps a timeline's log from its first
-    base on, and deletes a base before its log.
+    `bases` are the cluster's current bases. The log need not be listed, because a cluster keeps a timeline's log from its
+    oldest base on, and always deletes a base before the log that follows it.
     """
     remaining = [base for base in bases if base.timeline >= state.timeline]
     if remaining and (remaining[0].timeline, remaining[0].at) > (state.timeline, state.at):
@@ -125,7 +130,7 @@ def _bases_before(listing: ArchiveListing, until_ns: int, no_state: str) -> list
 
 
 def _reached(listing: ArchiveListing) -> list[tuple[str, int]]:
-    """All evidence of how far each timeline went."""
+    """Return (timeline, index) for every index that a timeline's log is known to have reached."""
     segments = [(segment.timeline, segment.last) for segment in listing.segments]
     return [*listing.reached, *[(base.timeline, base.at) for base in listing.bases], *segments]
 

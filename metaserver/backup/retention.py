@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 from keelfs.metaserver.backup.archive import Base, Earlier
 
-#: Today's first backup and those of seven more days, so that the oldest is at least a week old.
+#: The most daily backups that are kept: today's and those of seven more days, so that the oldest is at least a week old.
 DAILY_MAX: Final = 8
 #: A segment counts as at least this large, because a restore needs a request for each.
 SEGMENT_BYTES_MIN: Final = 16 << 10
-#: No new base is written for a shorter log, which takes at most a few minutes to replay.
+#: No new base is written while the log is shorter than this, because replaying it takes at most a few minutes.
 LOG_BYTES_MIN: Final = 8 << 20
 _DAY_S: Final = 86400
 
@@ -26,7 +26,7 @@ class AgedBackup(NamedTuple):
 
 
 def time_in_name(seconds: float) -> str:
-    """The first part of a backup's name."""
+    """Format a time, in seconds since the epoch, as the first part of a backup's name."""
     return f"{datetime.fromtimestamp(seconds, UTC):%Y%m%dT%H%M%SZ}"
 
 
@@ -49,7 +49,7 @@ def expired(backups: Sequence[AgedBackup], count: int, interval_s: int) -> list[
     old = [
         position for position, backup in enumerate(backups) if interval_s and (backup.age_s or 0) > covered_s(count, interval_s)
     ]
-    # The newest of the old ones stays: the volume was in that state until the next backup.
+    # Keep the newest of the backups that are too old. It still shows the volume's state at the start of the covered time.
     return sorted({*surplus, *backups[: max(old, default=0)]}, key=lambda backup: backup.number)
 
 

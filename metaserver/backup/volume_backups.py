@@ -1,12 +1,15 @@
 """Lists this Raft group's volumes in the archive, and makes and expires their earlier backups.
 
-An earlier backup is an index in the archived log. A snapshot of the volume, created at that index, keeps its data.
+An earlier backup consists of an entry in the archive, which names an index in the archived log, and a snapshot of the volume at
+that index, which keeps the data. A backup is *listed* while the archive has its entry.
 
 Rules
- - A backup is listed only after the archive has its snapshot, and loses its snapshot only after it is no longer listed.
- - The store says what must be kept. After the state has gone back in time, the store lists backups of which the state has no
-   snapshot. Until they expire, the volume deletes none of the slices that existed then (`kept_below`).
- - A snapshot without a listed backup is deleted at once, unless a former archive may still list it.
+ - A backup is listed only after the creation of its snapshot has been archived. The snapshot is deleted only after the backup
+   is no longer listed.
+ - The archive's list decides which data must be kept. After a restore to an older state, the archive lists backups whose
+   snapshots are not in the state. Until those backups expire, the volume deletes no slice that existed when they were made
+   (`kept_below`).
+ - A snapshot without a listed backup is deleted at once, unless an archive that the cluster used earlier may still list it.
  - A volume that has not changed gets no new backup, and a damaged one keeps all its backups.
 """
 
@@ -53,11 +56,12 @@ _Entry = Latest | Earlier
 
 #: The longest time between two rounds through all volumes.
 ROUND_S: Final = 60.0
-#: How long an admin call waits for the archive, unless its caller has asked for a backup.
+#: How long an admin call waits for the archive. A call that makes a backup waits without a limit.
 WAIT_S: Final = 10.0
 #: Greater than all slice numbers.
 EVERYTHING: Final = (1 << 64) - 1
-#: How many directory entries are read to find the trees that a backup leaves out. At most a quarter come from one directory.
+#: How many directory entries are read to find the trees that are excluded from backups (NODUMP). At most a quarter come from
+#: one directory.
 _SEARCHED_MAX: Final = 2000
 
 
@@ -267,7 +271,8 @@ class VolumeBackups:
                     entries: list[_Entry] = [*latest, *earlier]
                     await in_thread(timeline.archive.remove, entries)
             yield
-            with contextlib.suppress(FsError, CorruptState):  # the caller deletes the objects next
+            # Wait until the archive records the destruction, because the caller deletes the volume's objects next.
+            with contextlib.suppress(FsError, CorruptState):
                 await self._archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
         finally:
             self._being_destroyed.discard(volume.id)
@@ -307,7 +312,9 @@ class VolumeBackups:
         await self._archiver.flush()
         async with self._listing():
             for uuid in self._listed.keys() - {plan_of(volume).uuid for volume in volumes}:
-                del self._listed[uuid]  # if the volume has moved, another group may add backups before it returns
+                # Forget the cached entries. If the volume has moved away and later returns, another group may have added
+                # backups in between.
+                del self._listed[uuid]
             for number in [volume_id for volume_id in self._unlisted if not self._is_own(volume_id)]:
                 self._forget_unlisted(number)
         async for volume in paced(volumes):
@@ -327,7 +334,8 @@ class VolumeBackups:
     async def _round_while_full(self, volumes: list[Volume]) -> None:
         """Run only the part of a round that frees space, because the archive's store is full.
 
-        A backup that could not be listed is abandoned, because its snapshot keeps data, and no command could delete it.
+        A new backup that could not be listed is abandoned. Otherwise its snapshot would keep data, and no command could delete
+        the unlisted backup.
         """
         async for volume in paced(volumes):
             async with self._listing(adds=False) as timeline, self._recording_error({}, volume):
@@ -372,8 +380,8 @@ class VolumeBackups:
     ) -> AsyncIterator[Timeline]:
         """Lock `_listed`, reload it if the timeline has changed, and yield the timeline.
 
-        If `of` is given, this leader must be the one that backs up that volume. If `adds` is false, the caller only reads and
-        deletes, so a stalled timeline is acceptable. Failures of the store are raised as FsError.
+        If `of` is given, FsError is raised unless this leader backs up that volume. If `adds` is false, the caller only reads
+        and deletes, which also works while the store is full (`Archiver.stalled`). Failures of the store are raised as FsError.
         """
         try:
             async with asyncio.timeout(limit_s), self._lock:
@@ -410,7 +418,7 @@ class VolumeBackups:
 
         After a failure, the volume is missing from `_listed`, so that its entries are read again.
         """
-        await in_thread(timeline.require_own)  # a cluster that was replaced a moment ago must leave its successor's list alone
+        await in_thread(timeline.require_own)  # a cluster that was just replaced must not change its successor's entries
         archive, before = timeline.archive, self._listed.pop(uuid)
         for entry, description in added.items():
             await in_thread(archive.add, entry, description)
@@ -460,7 +468,7 @@ class VolumeBackups:
         others = [*self._listed[description.uuid].earlier, *[backup.entry for backup in self._unlisted.get(volume.id, ())]]
         number, base = max([backup.number for backup in others], default=0) + 1, timeline.base
         entry = Earlier(description.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
-        # A backup of a former archive from the same second may have this name.
+        # Skip names that are taken. A backup in a former archive may have been made in the same second, with the same number.
         while snapshot_of(self._txn, volume, entry.name):
             entry = entry._replace(number=entry.number + 1)
         create = ops.CreateSnapshot(volume.root, _snapshot_name(entry.name), ops.ROOT, b"/", Scope.BACKUP)
@@ -481,8 +489,10 @@ class VolumeBackups:
             self._unlisted[volume] = rest
 
     async def _reconcile(self, timeline: Timeline, volume: Volume) -> None:
-        """Make the archive's list and the snapshots agree: list the new backups, remove the expired ones, and delete the
-        snapshots that no backup has."""
+        """Bring the archive's list and the volume's snapshots into agreement.
+
+        This lists the new backups, removes the expired ones, and deletes the snapshots that belong to no backup.
+        """
         plan, current = plan_of(volume), (timeline.archive.id, timeline.base.timeline)
         for unlisted in [backup for backup in self._unlisted.get(volume.id, ()) if self._archiver.has(backup.entry.at)]:
             if (unlisted.archive, unlisted.entry.timeline) == current and unlisted.entry not in self._listed[plan.uuid].earlier:
@@ -544,13 +554,13 @@ def snapshot_of(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
 def _backed_up(txn: ReadTxn, root: int) -> tuple[int, int]:
     """Count the files and bytes that a new backup keeps.
 
-    There is no index of the directories that it leaves out, so this searches for them, largest directories first. The search is
-    bounded, and anything that it misses counts as kept.
+    Directories with the NODUMP flag are excluded from backups. They have no index, so this searches for them, largest
+    directories first. The search is bounded, and an excluded directory that it misses counts as kept.
     """
     root_account = quotas.of_directory(txn, root)
     files, size, entries_left = root_account.files, root_account.bytes, _SEARCHED_MAX
     pending = [(0, root, root_account)]
-    with contextlib.suppress(CorruptState):  # a count must not fail the backup
+    with contextlib.suppress(CorruptState):  # the counts are only informative, so damage here must not fail the backup
         while pending:
             _, ino, account = heapq.heappop(pending)
             if load_known(txn, ino).flags & NODUMP:
@@ -566,7 +576,11 @@ def _backed_up(txn: ReadTxn, root: int) -> tuple[int, int]:
 
 
 def _has_changed(txn: ReadTxn, since: Snapshot) -> bool:
-    """Whether the volume has changed after a snapshot: a change saves an inode under that snapshot or a newer one."""
+    """Whether the volume has changed since a snapshot was taken.
+
+    Most changes save an old inode, which shows in the space that this snapshot or a newer one retains. The other changes are
+    recorded in `untracked`.
+    """
     newer = takewhile(lambda number: number >= since.number, snapshots.numbers(txn, since.volume))
     is_untracked = snapshots.head(txn, since.volume, snapshots.ANYWHERE).untracked >= since.version
     return is_untracked or any(snapshots.space(txn, since.volume, number) != budgets.NOTHING for number in newer)

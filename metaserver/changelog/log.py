@@ -7,8 +7,8 @@ Rules
    files cover the stored state, and the replay of the log creates the remaining records again, identically.
  - Every entry passes through `append`, which only notes what is needed. The checkpoint's thread encodes, compresses and writes
    many records at once.
- - Records are chained: each names the one before it, and its digest covers all changes up to it. A reader that sends both
-   learns if its history differs.
+ - Records are chained: each has the index of the previous record, and a digest of all changes so far. A reader sends the index
+   and the digest of its last record, and gets an error if its history differs.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _RECORD_BYTES: Final = 60
 
 
 class OtherHistory(MetaserverError):
-    """The reader's last record differs from the one here."""
+    """The reader's last record differs from this changelog's record at the same index."""
 
 
 class MemoryRecord(NamedTuple):
@@ -145,11 +145,14 @@ class Changelog:
         *,
         shows_damage: bool = False,
     ) -> None:
-        """Add the record of an applied entry. `digest` covers all changes up to it.
+        """Add the record of an applied entry.
 
-        For `counters`, see MirrorRecord; for `versions_ahead`, succession.py; and for `shows_damage`, replica/damage.py.
+        - `digest` covers all changes up to this entry.
+        - `counters` are the state's counters before the entry, which mirrors need (see MirrorRecord).
+        - `versions_ahead` is the offset from the entry's index to its version (succession.py).
+        - `shows_damage` is set if the entry found or repaired damage (replica/damage.py).
 
-        Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by number, which halves the time.
+        Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by index, which halves the time.
         """
         version = index + versions_ahead
         errnos: list[int] = []
@@ -159,8 +162,10 @@ class Changelog:
         for result in results:
             inode: Any = result[_INODE]
             if inode is None:
-                if result.again:  # a stored result, which may even belong to a different operation
+                # A repeated request changed nothing. It got a stored result, which may even belong to a different operation.
+                if result.again:
                     unchanged.append(len(numbers))
+                # An operation that returns no inode puts its number, such as a new session's ID, into `first`.
                 numbers.append(result.first)
                 if result.errno and not errnos:
                     errnos = [other.errno for other in results]
@@ -223,7 +228,7 @@ class Changelog:
         self._segments.shrink(size, self._clock_ns() - int(RECENT_S * 1e9))
 
     def written(self) -> None:
-        """Read the written records from the files from now on. Call this after `write` has returned."""
+        """Drop the written records from memory, so that readers get them from the files. Call this after `write` returns."""
         if self._writing:
             self._writing, self._restart = [], None
         self.pending_bytes = sum(len(record.payload) + _RECORD_OVERHEAD for record in self._pending)
@@ -292,7 +297,7 @@ class Changelog:
         return piece
 
     def before(self, now_ns: int) -> int:
-        """Return an index that precedes all records from the time `now_ns` on. Some older records may follow it too."""
+        """Return an index from which a reader gets all records since the time `now_ns`, and possibly some older ones."""
         blocks = [placed.block for segment in self._segments.all for placed in segment.blocks]
         older = bisect_left(blocks, now_ns, key=lambda header: header.last_ns)
         return max(self.first - 1, blocks[older - 1].after.index if older else 0)
@@ -308,7 +313,10 @@ class Changelog:
             await wait_at_most(self._hurried, timeout_s)
 
     def hurry(self) -> int:
-        """Send readers everything at once, because a client at a mirror is waiting. Returns the index of the newest record."""
+        """Make readers get the existing records without the delay of `gather`, and return the index of the newest record.
+
+        This is used when a client at a mirror is waiting for them.
+        """
         self._urgent = self._last.index
         self._hurried.notify_all()
         return self._urgent

@@ -1,8 +1,9 @@
 """Path history: where directories were before they were moved or removed, and which client each closed session belonged to.
 
-A record names inodes and sessions by number, and the current state is not enough to find the path at that time. So each block
-of the changelog stores the few facts that its entries made obsolete. All stored facts are kept in memory: at most FACTS_MAX,
-dropping the oldest. A path at some moment is the current path with every move since then undone.
+A changelog record refers to inodes and sessions by number, and the current state does not show what their paths and clients
+were at that time. So each block of the changelog stores a *fact* for each directory name and each session that its entries have
+removed. The newest FACTS_MAX facts are kept in memory. The path at an earlier moment is the current path with all later moves
+undone.
 
 Moves of files are not stored, because there may be as many of them as operations.
 """
@@ -73,7 +74,7 @@ class PathHistory:
             self._add(fact)
 
     def learn(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
-        """Record and return the facts that an entry made obsolete.
+        """Record and return the directory names and the sessions that an entry has removed.
 
         This runs for every entry, and a typical item costs one set lookup.
         """
@@ -107,11 +108,13 @@ class PathHistory:
     def _learn(self, when: Moment, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
         match op:
             case ops.OpenSession():
+                # `first` is the number of the new session.
                 self._open[result.first] = SessionInfo(op.volume, op.client, op.identity)
             case ops.ReceiveVolume():
                 for key, value in zip(op.keys, op.values, strict=False):
                     if key[:1] == keys.SESSION:
-                        # The target does not validate a batch that it has already received, so the value may be malformed.
+                        # The value may be malformed, because the target of a volume move does not validate a batch that it has
+                        # already received.
                         with contextlib.suppress(CorruptState):
                             record = codec.decode_session(keys.number_at(key), value, 0)
                             self._open[record.session] = SessionInfo(record.volume, record.client, record.identity)

@@ -1,9 +1,8 @@
 """Finds the path of an inode at the time of a change: the current path with every later move of a directory undone.
 
-The state has names by directory, not by inode. So a directory's name is searched in its parent, page by page, and all names
-found on the way are cached, those of files as well, up to KEPT_MAX. For a file, the result is the name that last appeared in
-the stream, or else its current name; a removed file is not found. A directory with more than SEARCH_MAX entries is not searched
-for a file.
+The state has no index from an inode to its name. So the name is searched for in the parent directory, page by page. All names
+that the search passes are cached, up to KEPT_MAX. A file gets the name that it last had in the reader's changelog stream, or
+else its current name. A removed file is not found, and the search for a file gives up after SEARCH_MAX entries.
 
 There is one object per reader. Nothing here blocks the event loop for longer than one page takes.
 """
@@ -53,7 +52,7 @@ class PastPaths:
         self._txn = txn
         self._history = history
         self._names: BoundedMap[int, _Name] = BoundedMap(KEPT_MAX)
-        self._work = 0  # levels and entries since the last pause
+        self._work = 0  # path levels and directory entries read since the last yield to the event loop
 
     def learn(self, ino: int, parent: int, name: bytes, when: Moment) -> None:
         """Cache the name that a change gave an inode, unless it is a directory that has moved since (see `PathHistory`)."""

@@ -1,11 +1,12 @@
 """The changelog's files, `changelog/<base>.records`. Each has a header and blocks (block.py). Only the last is written to.
 
 Rules
- - A file holds the records after its base. If the next file's base is where this one ends, no record is missing between them.
-   Otherwise there is a gap, which `find` reports.
+ - A file holds the records after a position, which is called its base. If each file's base is the end of the previous file, no
+   record is missing. Otherwise there is a gap, which `find` reports.
  - `append` returns when the blocks are durable. Only then may a checkpoint of the state rely on them.
- - `open` gets the position of the state. Later records are dropped, because the log's replay creates them again. If the files
-   do not lead exactly to that position (damage, an installed state image, a time without changelog), a new file begins there.
+ - `open` is given the position of the stored state. Later records are dropped, because replaying the log creates them again. If
+   the files do not end exactly at that position, a new file begins there. That happens after damage, after a state image was
+   installed, or if the changelog was disabled for a time.
  - The changelog never blocks the state. On a full disk the oldest files are removed first, and in the end all of them.
 
 One worker thread calls `append`, `trim` and `pack`, and `shrink` runs between those calls. The other methods are safe in any
@@ -39,7 +40,7 @@ _DIGITS: Final = 20
 #: A file is full when it has this many blocks. `pack` merges small blocks afterwards.
 BLOCKS_MAX: Final = 4096
 _PACKED_MIN: Final = 4
-#: A smaller changelog is not worth shrinking.
+#: `shrink` leaves a changelog of up to this size alone, because it would free too little.
 SHRUNK_BYTES: Final = 1 << 20
 
 
@@ -125,7 +126,9 @@ class Segments:
         except OSError:
             if all(segment.name != name for segment in self.all):
                 with contextlib.suppress(OSError):
-                    disk.remove(path)  # Otherwise the next startup would truncate the previous file at this file's base.
+                    # Remove the incomplete file. Otherwise the next startup would truncate the previous file at this file's
+                    # base.
+                    disk.remove(path)
             raise
         finally:
             disk.close(fd)
@@ -169,15 +172,18 @@ class Segments:
         """Remove the oldest files until `size` bytes are freed, but only those whose records are older than `before_ns`."""
         if self.all and self.all[-1].size > SHRUNK_BYTES:
             with contextlib.suppress(OSError):
-                self.begin(self.last)  # Otherwise new records would keep the last file from ever becoming old enough.
+                # Begin a new file. Otherwise new records would keep the last file from ever becoming old enough to be removed.
+                self.begin(self.last)
         bytes_max = max(self.size - size, SHRUNK_BYTES)
         while self.size > bytes_max and all(placed.block.last_ns < before_ns for placed in self.all[0].blocks[-1:]):
             self._free_space()
 
     def pack(self) -> None:
-        """Merge the small blocks of the last full file into large ones, which saves memory and startup time: an almost idle
-        cluster writes a small block every second. The file is replaced as a whole, and readers that had found a block in it
-        search again."""
+        """Merge the small blocks of the last full file into large ones.
+
+        This saves memory and startup time, because an almost idle cluster writes a small block every second. The file is
+        replaced as a whole, so a reader that had located a block in the old file must look it up again.
+        """
         if len(self.all) < 2 or self.all[-2].name == self._unpackable:
             return
         segment = self.all[-2]
@@ -322,7 +328,8 @@ class Segments:
                 learn(changelog_pb2.History.FromString(history))
                 placed.append(PlacedBlock(offset, header))
                 offset, last = offset + header.total, header.after
-            # Invalidate the tail. It may be torn, and a later scan would accept it once the state has passed its index.
+            # Zero the header of the first dropped block. That block may be torn, and a later scan would otherwise accept it
+            # once the state has passed its index.
             if head.strip(b"\0"):
                 disk.write_durable(fd, bytes(len(head)), offset)
             return segment._replace(blocks=tuple(placed))

@@ -2,11 +2,13 @@
 
 Rules
  - Members serve each other's reads, so only sessions that may trust each other are in one group (`_scope`).
- - A member joins on each stream. It is removed with its session, or GRACE_S after its stream has ended.
- - The entry of a connected member can be replaced only by its own session. A displaced member would miss revocations.
+ - A member must join again on each new stream. It is removed when its session ends, or GRACE_S after its stream has ended.
+ - Only a member's own session can replace its entry while it is connected. Otherwise the displaced member would get no more
+   announcements, and would miss revocations.
  - Members send no heartbeats. A change is encoded once, and large groups collect their changes before they are sent.
- - A digest identifies a member list. A new leader sends nothing to a member that already has the current digest. For
-   SETTLING_S, while the others reconnect, members keep their old lists, so that a failover moves no blocks.
+ - A digest identifies a member list. A new leader sends nothing to a member that already has the current digest. For SETTLING_S
+   after an election, members keep their old lists while the others reconnect. Otherwise a failover would reassign cached blocks
+   among the members.
 """
 
 from __future__ import annotations
@@ -39,8 +41,11 @@ _PAUSE_MAX_S: Final = 2.0
 
 
 def _scope(permit: Permit) -> Hashable:
-    """The key shared by sessions that may read the same files. It includes the grant's name, unless the grant can overwrite all
-    of these files: then a forged block gives it no new power."""
+    """Return a key that is equal for sessions that may share a cache group.
+
+    Such sessions must be allowed to read the same files. They must also have the same grant name, because a member could serve
+    forged blocks. The name is ignored if the grant may overwrite all of these files anyway.
+    """
     grant = permit.grant
     name = "" if grant.mode is Mode.READ_WRITE and not grant.users else grant.name
     return permit.subtree.top, grant.mode, frozenset(grant.users), frozenset(grant.groups), name
@@ -154,7 +159,7 @@ class CacheGroups:
             group.timer = asyncio.get_running_loop().call_later(wait_s, self._announce, group)
 
     def _announce(self, group: _Group) -> None:
-        """Send the changes to members that have the last list, and the whole list to the others."""
+        """Send the changes to the members that have the previously announced list, and the whole list to the others."""
         members, digest, full_list = group.members, _digest(group), b""
         joined = [members[key].entry for key in group.changed if key in members]
         changes = pb.GroupChange(joined=joined, left=group.changed.keys() - members.keys(), digest=digest).SerializeToString()
@@ -181,7 +186,11 @@ def _require_share(group: _Group, name: str) -> None:
 
 
 def _digest(group: _Group) -> int:
-    """Hash a group's members. With a sum or an XOR, an attacker could choose entries that cancel out, and leave unnoticed."""
+    """Return the digest of a group's member list.
+
+    A sum or an XOR of the entries' digests would not do: an attacker could choose entries that cancel out, so that their
+    removal would go unnoticed.
+    """
     digests = sorted([member.digest for member in group.members.values()])
     return int.from_bytes(hashlib.blake2b(b"".join(digests), digest_size=8).digest())
 

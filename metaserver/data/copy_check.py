@@ -41,8 +41,10 @@ class CopyCheck:
     owner: TokenOwner
 
     async def require_same(self, chunk: bytes, op: CompactChunk) -> None:
-        """Raise EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too. The
-        caller has checked `op` against `chunk`."""
+        """Raise EPERM unless the new slice has the same bytes as the ranges that it replaces, with zeros for holes.
+
+        Reading may raise other FsErrors. The caller must have validated `op` against `chunk`.
+        """
         size, width = sum(length for _, length in op.ranges), min(self.block_bytes, READ_BYTES_MAX)
         windows: defaultdict[int, list[Extent]] = defaultdict(list)
         async for part in self.share.paced(self._parts(chunk, op, width)):

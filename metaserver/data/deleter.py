@@ -43,8 +43,11 @@ class Deleter:
     objects: Callable[[int], VolumeObjects]
 
     async def run(self) -> None:
-        """Delete the queued slices of presigned volumes. Each volume has its own workers, so none waits for another's store.
-        Their number grows with its backlog."""
+        """Delete the queued slices of presigned volumes, until cancelled.
+
+        Each volume has its own worker tasks, so that a slow store does not delay other volumes. A volume with a longer queue
+        gets more workers.
+        """
         workers: dict[asyncio.Task[None], int] = {}  # task -> volume
         async with asyncio.TaskGroup() as group:
             while True:
@@ -56,7 +59,7 @@ class Deleter:
                         worker_count = max(min(self.deletes.backlog(volume.id), ASSIGNED_MAX) // TAKE_DEFAULT, 1)
                         for _ in range(worker_count - running[volume.id]):
                             workers[group.create_task(self._drain(volume))] = volume.id
-                            await asyncio.sleep(0)  # each request scans the queue
+                            await asyncio.sleep(0)  # yield, because each new worker scans the delete queue
 
     def _volumes_with_deletions(self) -> list[Volume]:
         """Return the volumes that have slices in the queue, or all volumes if the queue is too long to scan."""

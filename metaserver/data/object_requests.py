@@ -2,10 +2,12 @@
 
 Rules
  - A request names a byte of a file, or a slice that is allocated to the session. The server derives the object's name.
- - A confined session gets no URL for a block with bytes that it may not read (readable.py). Instead, the server reads the
-   permitted range on its behalf.
- - A request may wait for keys or for the store, so each has a task. A session has at most REQUESTS_MAX of them.
- - A store's thread pool is first in, first out. So an identity and its tokens get only RUNNING_MAX slots in its queue.
+ - A session that is confined to a part of the volume gets no URL for a block with bytes that it may not read (readable.py).
+   Instead, the server reads the permitted range on its behalf.
+ - Each request runs in its own task, because it may wait for keys or for the store. A session has at most REQUESTS_MAX requests
+   in flight.
+ - A store's thread pool is first in, first out, so one client could delay all others. An identity and its tokens therefore get
+   only RUNNING_MAX slots in the pool's queue.
 """
 
 from __future__ import annotations
@@ -127,7 +129,8 @@ class ObjectRequests:
         if slice_allocations.range_of(slice_allocations.of_session(self._txn, stream.session), request.slice) is None:
             raise FsError(errno.ESTALE, f"slice {request.slice} is not allocated to the session")
         block_bytes = self._block_bytes(stream)
-        # A URL is for one length, and compressed blocks differ in length.
+        # A URL is signed for one object length. So URLs for further blocks can be signed in advance only for full, uncompressed
+        # blocks.
         is_compressed = "compression" in settings.encodings_in(reads.volume(self._txn, stream.volume).settings_json)
         count = min(
             BLOCKS_MAX if request.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - request.block
@@ -200,7 +203,8 @@ class ObjectRequests:
         chunk = slices.chunk_at(self._txn, inode, request.chunk)
         compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # fail before reading the store
         volume = reads.volume(self._txn, stream.volume)
-        # The session must have had no URL for this slice in a second store, where it could put other bytes.
+        # The next two checks ensure that the session never had an upload URL for this slice in a second store, such as a
+        # mirror's or the volume's previous one. It could have put different bytes there.
         if not is_checkable(request.slice):
             raise FsError(errno.EPERM, f"slice {request.slice} is not among the slice numbers for checked copies")
         if request.slice < settings.store_since(volume.settings_json):

@@ -1,4 +1,4 @@
-"""Decides whether a confined session may read a whole object.
+"""Decides whether a session that is confined to a part of the volume may read a whole object.
 
 A block can hold bytes of other files (packs, copy_file_range) and bytes that were overwritten or cut off. So the session gets a
 URL only if every byte of the block is part of a file that it may read.
@@ -22,7 +22,8 @@ from keelfs.metaserver.session.turns import Share
 STEPS_MAX: Final = 8192
 #: The search in one direction ends after this many inodes in a row that are not in the pack.
 _GAP_MAX: Final = 256
-#: Chunk records of packed files are short. Searching a long one would take more than a step.
+#: Chunk records longer than this are skipped. Those of packed files are short, and searching a long one would take too long for
+#: one step.
 _RECORD_BYTES_MAX: Final = 4096
 
 

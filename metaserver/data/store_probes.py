@@ -4,7 +4,8 @@ Rules
  - A read probes one volume, and a write probes a whole store. Write probes start when a mount reports errors, and repeat until
    one succeeds.
  - Servers may have read-only credentials on purpose. So a denied write is a failure only if the servers sign the mounts'
-   uploads, or if this leader was able to write earlier. To find that out, it writes once to each store that is in use.
+   uploads, or if this leader was able to write earlier. To learn whether it can write, the leader writes once to each store
+   that is in use.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class _Probe:
     pending_since_s: float | None = None
     error: FsError | None = None
     failing_since_s: float = 0.0  # valid only if `error` is set
-    has_worked: bool = False  # only for reads
+    has_worked: bool = False  # whether an attempt has ever succeeded; tracked only for reads
 
     def finish(self, error: FsError | None) -> None:
         assert self.pending_since_s is not None
@@ -72,7 +73,7 @@ class _Probe:
 class _Store:
     write: _Probe = field(default_factory=_Probe)
     written_in_round: int = -1
-    should_be_writable: bool | None = None  # by this server; None: not known yet
+    should_be_writable: bool | None = None  # whether this server is expected to have write access; None if not known yet
     answered_s: float = 0.0  # when a read of any of its volumes last succeeded
 
 
@@ -116,7 +117,8 @@ class StoreProbes:
         """Read a volume's ownership records. Returns an empty list on failure."""
         read, store = self._reads[volume.id], self._stores[store_of(volume)]
         read.pending_since_s = self._clock()
-        self._writers.pop(volume.id, None)  # the store may have been adopted by another owner
+        # Run no write probe until this read shows that no other owner has adopted the store.
+        self._writers.pop(volume.id, None)
         try:
             records = await objects.owners()
             is_full = bool(records) and await objects.lacks_space()
@@ -133,7 +135,7 @@ class StoreProbes:
         return records
 
     async def write_if_due(self, volume: Volume, objects: VolumeObjects, current: Round) -> None:
-        """Write a test object if the rules ask for one, at most once for each store and round."""
+        """Write a test object if one is due (see the module docstring), at most once for each store and round."""
         url = self._writers[volume.id] = store_of(volume)
         store = self._stores[url]
         if is_presigned(volume.settings_json):

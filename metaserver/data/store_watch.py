@@ -1,11 +1,13 @@
 """Notices that another cluster or volume has adopted a volume's objects, and refuses changes of the volume from then on.
 
 Rules
- - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
-   (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
+ - A volume's store has *ownership records*, which name the owner of its objects. The leader reads them for each volume that has
+   a session. If a record names another owner, that is saved in the setting `store_lost`, so the next leader knows it too. The
+   setting is removed when the volume adopts the store again, or when the record names this volume.
  - An unreachable store or a missing record does not affect the volume, but is reported in the cluster's health. For that
    purpose, stores without sessions are also probed, though less often (store_probes.py).
- - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
+ - The servers may lack the store's keys, so mounts read the records too. If a mount reports another owner, only that mount's
+   own changes are refused.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
 """
 
@@ -141,7 +143,10 @@ class StoreWatch:
     async def _check_owner(
         self, buckets: Buckets, writes: Writes, number: int, current: Round, group: asyncio.TaskGroup
     ) -> None:
-        """Probe a volume's store and record its owner. After a change, probe again in case an adoption raced with it."""
+        """Probe a volume's store, and save its owner in the settings.
+
+        After saving a new owner, probe again, because the store may have been adopted again in the meantime.
+        """
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
                 cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
@@ -166,8 +171,8 @@ class StoreWatch:
     def _foreign_owner(self, record: pb.StoreOwner, volume: int) -> str:
         """Describe the owner in a foreign record, for use in messages.
 
-        Returns "" if the record names this cluster's former source and predates the promotion. That only means that `keelfs
-        mirror promote` has not adopted the objects yet.
+        Returns "" if this cluster is a promoted mirror, and the record was written by its former source before the promotion.
+        Such a record only means that `keelfs mirror promote` has not adopted the objects yet.
         """
         predecessor = succession.predecessor(self._txn)
         is_promoted = predecessor is not None and predecessor.own == self._resources.cluster_id()

@@ -21,7 +21,7 @@ class GroupAddresses(NamedTuple):
 
 
 def shifted(address: str, from_group: int, to_group: int) -> str:
-    """The address of another group on the same node. An empty one stays empty."""
+    """Return the address of another Raft group on the same node. An empty address stays empty."""
     host, _, port = address.rpartition(":")
     return address and f"{host}:{int(port) + PORTS * (to_group - from_group)}"
 
@@ -36,7 +36,8 @@ def of_group(resources: ServerResources, number: int) -> GroupAddresses:
     shared = [node for node in members if number == FIRST or record is None or not record.nodes or node.name in record.nodes]
     if not shared and FIRST not in (own, number):
         return of_group(resources, FIRST)
-    shared = shared or list(members)  # a mirror's catalog has the names of its source's nodes
+    # No name may match in a mirror, whose catalog lists the nodes of its source. Use all nodes then.
+    shared = shared or list(members)
     return GroupAddresses(
         number,
         tuple([shifted(node.client, own, number) for node in shared]),

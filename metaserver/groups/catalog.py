@@ -1,4 +1,7 @@
-"""The catalog duties of every Raft group's leader: keeping its volumes' places up to date, and measuring its load."""
+"""The catalog duties of every Raft group's leader: keeping its volumes' places up to date, and measuring its load.
+
+A volume's *place* is the catalog's record of which group has the volume. A periodic *survey* does both duties.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,8 @@ class Catalog(abc.ABC):
         Returns whether that succeeded. If not, a later survey retries."""
         try:
             op = self._correction(name)
-        # Do not propagate: the other volumes still need the survey, and the same task copies the grants.
+        # Do not raise. That would stop the survey of the other volumes, and also the copying of grants, which runs in the same
+        # task.
         except CorruptState as damage:
             _log.error("the place of a volume is damaged; run `keelfs fsck --repair`", volume=name, damage=str(damage))
             return False

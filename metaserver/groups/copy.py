@@ -1,7 +1,10 @@
-"""Copies the catalog: the leader of each other Raft group polls the first group, and logs the changes as ordinary operations.
+"""Copies the catalog from the first Raft group to another group.
 
-A poll confirms all earlier changes, so it is sent only after this node and its proxies have applied them (invariant G3).
-A new group logs JoinCatalog after its first copy. Until then it admits only nodes, and has no volumes.
+The other group's leader polls the first group, and logs the changes as ordinary operations. Each poll confirms all earlier
+changes, so it is sent only after this node and its proxies have applied them (invariant G3).
+
+A new group logs JoinCatalog after its first copy. Until then, it has no volumes, and accepts calls only from the cluster's
+nodes.
 """
 
 from __future__ import annotations
@@ -39,7 +42,9 @@ _BATCH: Final = 500
 class CatalogCopy(Catalog):
     def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
         super().__init__(resources, leader)
-        self._survey_now = asyncio.Event()  # set after a full copy, which may be outdated if it was restored
+        # Set after the whole catalog was copied. That catalog may come from a restore, so its records of this group's volumes
+        # must be checked.
+        self._survey_now = asyncio.Event()
         self._failing_since_s: float | None = None
         self._current_ns = 0
         self._wants_whole = False  # the next poll asks for the whole catalog
@@ -66,8 +71,8 @@ class CatalogCopy(Catalog):
         try:
             await self.calls.call(FIRST, "SetPlace", request, _CALL_S)
         except CallFailed as error:
-            # Only the first group knows whether the release took effect, so fetch the whole catalog. If the place still exists,
-            # that restores the local copy, and a survey retries the release.
+            # Only the first group knows whether the release took effect, so fetch the whole catalog. If the catalog still lists
+            # the volume, that undoes the local release, and the next survey retries it.
             self._wants_whole |= op.action == PlaceAction.RELEASE and error.errno != errno.EEXIST
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
@@ -98,7 +103,9 @@ class CatalogCopy(Catalog):
     async def _apply_reply(self, reply: admin_pb2.ReadCatalogReply) -> None:
         txn = self._txn
         self.calls.learn(reply.groups)
-        if txn.get(keys.FORMAT) is None:  # otherwise the group's first volume would finalize an upgrade
+        # Start a new group at the oldest format. Otherwise creating its first volume would raise the format, and so finalize an
+        # upgrade.
+        if txn.get(keys.FORMAT) is None:
             await self._log_ops([ops.RaiseFormat(formats.OLDEST)])
         new_values = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         new_values.update(zip(reply.keys, reply.values, strict=False))
@@ -129,8 +136,8 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops
     """Yield the operations that set a catalog key to `value`. An empty value deletes the key, except that groups, backup
     settings and revoked tokens are never deleted.
 
-    A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. A damaged place or
-    group keeps its old value.
+    A damaged value raises no error, so that the other keys are still copied. Damaged grants allow nothing, as in the first
+    group. A damaged record of a volume's place or of a group leaves the old value unchanged.
     """
     name = key[1:].decode("latin-1")
     new: tuple[grants.Grant, ...] = ()
@@ -147,7 +154,8 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops
             new = grant_table.decode(key, value) if value else grant_table.by_default(name)
     if key[:1] == keys.GRANTS:
         old = grant_table.of_name(txn, name)
-        # Additions come first: a session that has a grant before and after the change must not be fenced in between.
+        # Add before revoking. Otherwise a session that has a grant both before and after the change could lose its access in
+        # between.
         yield from (ops.AddGrant(grants.encode(grant)) for grant in new if grant not in old)
         new_subjects = {grant.subject for grant in new}
         yield from (ops.RevokeGrant(name, *grant.subject) for grant in old if grant.subject not in new_subjects)

@@ -1,7 +1,8 @@
-"""The source's leader takes one volume through the steps of its move (docs/internals/moves.md). The target only answers.
+"""Moves one volume from this Raft group (the source) to another group (the target); see docs/internals/moves.md.
 
-Each step begins by reading the move's record, so a new leader can resume the move. Only the set of keys that changed after they
-were sent is kept in memory. If that set is lost, the copy restarts.
+The source's leader drives all steps, and the target only answers. Each step begins by reading the move's record in the state,
+so a new leader can resume the move. Only the set of keys that changed after they were sent is kept in memory. If that set is
+lost, the copy restarts.
 """
 
 from __future__ import annotations
@@ -35,10 +36,11 @@ TARGET_TIMEOUT_S: Final = 60.0
 #: A move is aborted if sending the last keys keeps the volume paused for longer than this.
 PAUSE_S: Final = 4.0
 RETRY_S: Final = 0.1
-#: The source pauses the volume after a round this short, because the last round will take about as long.
+#: Changed keys are resent in rounds. Once a round takes less than this, the source pauses the volume for the last round, which
+#: will be about as short.
 _SHORT_ROUND_S: Final = 0.2
 _ROUNDS_MAX: Final = 50
-_CHANGED_MAX: Final = 2_000_000  # some 200 MB
+_CHANGED_MAX: Final = 2_000_000  # the most changed keys that are tracked, which take about 200 MB
 _BATCH_BYTES: Final = 1 << 20
 _REMOVED_MAX: Final = 500
 _WAIT_MAX_S: Final = 2.0
@@ -90,7 +92,7 @@ class Departure:
         self._changed: dict[bytes, None] | None = None  # keys that must be sent again; None unless copying
         self._abort_reason = ""
         self._left_ns = 0  # the steady time just before this leader removed the keys
-        self._released_ns = 0  # a steady time by which the first group knew the new place
+        self._released_ns = 0  # a steady time by which the first group's catalog listed the volume's new group
         self.sent = 0
         self.trouble = ""
 
@@ -100,7 +102,10 @@ class Departure:
             self._abort_reason = self._abort_reason or reason
 
     def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
-        """Note the keys that an entry has written. `writes` are as in chain.py."""
+        """Note the keys that an entry has written, so that they are sent again.
+
+        `writes` alternates keys and values. A deletion is DELETED followed by the key (core/chain.py).
+        """
         may_span_volumes = entry.volume == volumes.CLUSTER or any(type(item.op) is Repair for item in entry.items)
         if self._changed is None or not (may_span_volumes or entry.volume == self._volume):
             return
@@ -149,12 +154,12 @@ class Departure:
         require_success(await self._source.log(op))
 
     def _step(self, step: Receive, move: Move) -> ReceiveVolume:
-        """Build the next message to the target, with the move count from before the commit."""
+        """Build a message to the target. It carries the number of the volume's earlier moves, not counting this one."""
         name, move_count = self._volume_record.name, move.moves - move.is_away
         return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), move_count, move.attempt)
 
     async def _complete(self, group: int, step: ReceiveVolume) -> None:
-        """Repeat a step while the target reports more work. Raises at the first failure, without retrying."""
+        """Repeat a step while the target reports more work in `Result.count`. Raises at the first failure, without retrying."""
         while (result := (await self._source.send(group, step)).result).count:
             pass
         require_success(result)
@@ -179,13 +184,16 @@ class Departure:
         self.sent = 0
         self._changed = {}
         try:
-            # A restored target could otherwise give the numbers of the arriving volume, or of its ACLs, to new ones.
+            # Raise the target's counters first. A target that was restored from a backup could otherwise reuse the numbers of
+            # the arriving volume or its ACLs.
             await self._send_with_retries(move.group, RaiseNumbers(volumes.counters(self._txn), 0))
             sent_ns = self._source.steady_ns()
             while (answer := await self._send_with_retries(move.group, self._step(Receive.BEGIN, move))).result.count:
                 sent_ns = self._source.steady_ns()
             batches = _Batches(self._step(Receive.KEYS, move), lambda step: self._send_with_retries(move.group, step))
-            shift_ns = answer.steady_ns - sent_ns  # deliberately an overestimate, so that nothing expires early
+            # The offset between the two groups' steady times. It is deliberately overestimated, so that nothing expires early
+            # at the target.
+            shift_ns = answer.steady_ns - sent_ns
             await self._send_keys(batches, move_keys.scan(self._txn, self._volume), shift_ns)
             if not move.is_away:
                 await self._catch_up(batches, shift_ns)
@@ -279,7 +287,11 @@ class Departure:
             _log.info("a volume has moved", volume=self._volume_record.name, group=move.group, keys=self.sent)
 
     async def _clean_up(self, move: Move) -> None:
-        """Remove the moved volume. Its name is removed last, because it refers clients to the target until the catalog does."""
+        """Remove the moved volume from this group.
+
+        The volume's name is removed last, because this group needs it to refer clients to the target until the catalog is
+        updated.
+        """
         if not self._left_ns:
             left_ns = self._source.steady_ns()
             await self._remove_keys(move)
@@ -289,7 +301,8 @@ class Departure:
         await self._complete(move.group, self._step(Receive.RELEASE, move))
         self._released_ns = self._released_ns or self._source.steady_ns()
         place = catalog.place(self._txn, self._volume_record.name)
-        # If the catalog copy is newer than the release, a place in this group belongs to a new volume with the same name.
+        # Wait until this group's copy of the catalog no longer lists the volume here. If the copy is newer than the RELEASE
+        # step and still lists the name here, the name belongs to a new volume.
         is_catalog_stale = self._source.catalog_ns() <= self._released_ns
         if is_catalog_stale and place is not None and place.group == catalog.own_group(self._txn):
             raise FsError(errno.EAGAIN, "the catalog does not have the volume's new place yet")

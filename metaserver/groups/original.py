@@ -126,7 +126,8 @@ class Original(Catalog):
         else:
             records = {key: txn.get(key) or b"" for key in islice(self._changed, self._change_count - confirmed)}
         first = (catalog.group(txn, FIRST) or Group(FIRST))._replace(nodes=tuple([m.name for m in self._resources.members()]))
-        records[keys.raft_group(FIRST)] = catalog.encode_group(first)  # so that all groups accept calls from all nodes
+        # List all nodes in the first group's record, so that every group accepts calls from all of them.
+        records[keys.raft_group(FIRST)] = catalog.encode_group(first)
         return admin_pb2.ReadCatalogReply(
             leadership=self._leadership,
             changes=self._change_count,
@@ -156,7 +157,7 @@ class Original(Catalog):
         """
         txn = self._txn
         if catalog.home(txn, name) == FIRST and catalog.local_place(txn, name) is None:
-            await self.settle(name)  # a destroyed volume may have left a stale place behind
+            await self.settle(name)  # the catalog may still list a destroyed volume of this name
             if (chosen := await self._choose(requested_group)) != FIRST:
                 require_success(await self._writes.call(ops.SetPlace(name, chosen, 0, catalog.PlaceAction.RESERVE)))
         home = catalog.home(txn, name)

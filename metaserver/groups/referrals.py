@@ -58,7 +58,7 @@ def for_stream(resources: ServerResources, group: int) -> Ending:
 
 
 def for_attach(resources: ServerResources, raw: bytes, caller: RemoteCaller) -> Ending | None:
-    """The referral for a stream's first frame, if there is one."""
+    """Return a referral if a stream's first frame attaches to a volume of another Raft group, and otherwise None."""
     if not has_groups(resources):
         return None
     with contextlib.suppress(wire.FrameError, Denied, CorruptState):  # the attach will report these errors

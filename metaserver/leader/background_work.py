@@ -39,7 +39,7 @@ from keelfs.objects.garbage import is_kept
 from keelfs.raft.errors import ReplicationError
 
 _DELETES_INTERVAL_S: Final = 2.0
-#: An idle cluster logs an entry this often. A restart loses the steady time since the last entry.
+#: An idle cluster logs an entry this often, because a restart sets the steady time back to that of the last entry.
 _IDLE_ENTRY_S: Final = 600.0
 _NEVER: Final = (1 << 63) - 1
 
@@ -100,7 +100,7 @@ class BackgroundWork:
         tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
 
     def begin_grace(self, volume: int) -> None:
-        """Begin the grace period for a volume that this leader takes over. Call this before loading the volume's sessions."""
+        """Begin the grace period for a volume that a move has activated here. Call this before loading its sessions."""
         self.orphans.begin_grace(volume)
         self.clones.clear_volume(volume)
 
@@ -130,9 +130,14 @@ class BackgroundWork:
         return self._mirrors.needed_ns()
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
-        """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was adopted. A fenced source deletes nothing, because its successor owns the objects.
-        The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
+        """Return the pending deletions after the slice number `after`.
+
+        Slices of quarantined volumes are omitted, because a repair may still need them. So are those of volumes whose store
+        another owner has adopted. A fenced source returns nothing, because its successor owns the objects.
+
+        Slices of a moving volume, and slices that backups still need, are returned with a time that is never due. This way they
+        still count against the limits of the caller's scan.
+        """
         if not self._leader.owns_data():
             return iter(())
         store = self._resources.store

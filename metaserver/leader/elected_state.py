@@ -61,7 +61,8 @@ class ElectedState(ServingState, abc.ABC):
         self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
         self.barrier: Final = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
-        # Keeps a node that is being removed from getting its grant back (mirror/node_grants.py).
+        # Serializes changes of the nodes' grants. Otherwise mirror/node_grants.py could restore the grant of a node that is
+        # being removed.
         self.granting: Final = asyncio.Lock()
         self._space = space.SpaceWatch(resources)
 
@@ -132,6 +133,8 @@ class ElectedState(ServingState, abc.ABC):
         self.leases.end()
         self._resources.totals.earlier_recalls += self.leases.recalled
         self.writes.end(error)
-        self._resources.policy.suspended_grants.clear()  # only a leader notices when they are added again
+        # Forget the revocations that are only in memory. A node that does not lead would not notice if these grants were added
+        # again.
+        self._resources.policy.suspended_grants.clear()
         self._resources.policy.suspended_tokens.clear()
         self.barrier.close(error)

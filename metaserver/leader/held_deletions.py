@@ -26,7 +26,7 @@ USUAL_LAG_S: Final = 10.0
 BUSY_LAG_S: Final = 600.0
 #: The fraction of the leader's time that counting a long queue may take.
 _TIME_SHARE: Final = 0.01
-_BACKUPS: Final = ""  # in place of a mirror's ID
+_BACKUPS: Final = ""  # the key that stands for the backups among the mirrors' IDs
 
 
 class HeldDeletions:
@@ -38,7 +38,7 @@ class HeldDeletions:
         self._archiver = archiver
         self._backups = backups
         self._began_s = resources.clock()
-        self._sizes: dict[int, Counter[str]] = {}  # bytes, by volume and holder
+        self._sizes: dict[int, Counter[str]] = {}  # held bytes, by volume and then by mirror ID or _BACKUPS
 
     def of_all_volumes(self) -> list[admin_pb2.HeldData]:
         """The result of the last count."""
@@ -69,8 +69,9 @@ class HeldDeletions:
         self._sizes = sizes
 
     def _holders(self) -> dict[str, tuple[int, float]]:
-        """Return the mirrors and backups that lag, each with two steady times: how far it has copied, and how far
-        it should be.
+        """Return the lagging mirrors and backups, by mirror ID or _BACKUPS.
+
+        Each has two steady times: up to when it has copied the changes, and up to when it should have.
         """
         now_ns, leading_s = self._resources.time.steady_ns(), self._resources.clock() - self._began_s
         spans: dict[str, tuple[int, float]] = {}

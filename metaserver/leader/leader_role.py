@@ -62,21 +62,23 @@ class LeaderRole:
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
-        # A proxy renews the leases on a snapshot without asking the leader.
+        # Reads of a snapshot cannot rely on the mount's lease, because a proxy renews that lease without asking the leader.
         stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        is_searching = stream.acknowledges and stream.process  # only such a client names its process
+        # A caching client that names its process may be trying several nodes, and may not use this stream. Unless it takes
+        # exclusive leases, it counts as connected only in `on_client_frame`.
+        is_searching = stream.acknowledges and stream.process
         if stream.leases or not (is_searching or stream.keeps_pages):
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
     def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Stop waiting in the grace period for a client that takes no leases, and so answers no recall.
+        """Stop the grace period from waiting for a client that takes no exclusive leases, and so answers no recall.
 
-        This needs a frame after the attach. At the attach, the client may still have been using its shared lease from the
-        previous leader, or showing stale pages.
+        This must wait for the first frame after the attach. At the attach, the client may still have been using its shared
+        lease from the previous leader, or showing stale pages.
         """
         if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
@@ -117,7 +119,7 @@ class LeaderRole:
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
         """Record the files that a mount has opened under a lease, and remove them from `inodes`.
 
-        Returns False if the stream's turn ends before all are recorded.
+        Returns False if the stream's time slice ends before all are recorded.
         """
         lane, open_files = stream.lane, self._tables.open_files
         while inodes and lane.share.clock() <= lane.ends_s:
@@ -141,7 +143,7 @@ class LeaderAuthority(Authority):
 
     def take_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
         if is_presigned(reads.volume(self.tables.txn_with_snapshots, session.volume).settings_json):
-            return []  # the service deletes them
+            return []  # the leader deletes the objects of presigned volumes itself (data/deleter.py)
         return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:

@@ -140,8 +140,8 @@ class LeaderState(ElectedState, WriteConditions):
             self.sessions,
             self.supervision,
             self.tables.streams,
-            self.tables,  # before orphans: an inode that is held open must not be reaped
-            self.leasing.lessor,  # also before orphans
+            self.tables,  # must precede `orphans`, so that an open inode is recorded before it could be reaped
+            self.leasing.lessor,  # must also precede `orphans`
             self.background.orphans,
             self.background.sweeper,
             self.background.deletes,

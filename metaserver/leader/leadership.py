@@ -1,11 +1,12 @@
 """Tracks whether this node leads, and owns the current leadership and the node's proxy.
 
-The replicator calls `switch` on the event loop whenever the role changes. Each change takes effect at once, so that changes
-in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
-and then serves.
+The replicator calls `switch` on the event loop whenever the role changes. Each change takes effect at once, so that changes in
+quick succession stay in order. If the cluster has mirrors, a new leader first asks them whether one was promoted
+(mirror/promotion.py), and serves only afterwards.
 
-Everything that must not outlive a leadership belongs to its ElectedState. This alone protects against late callbacks. New
-streams get their handler from `current`, or from `proxy`. A node becomes a proxy when the first mount asks for that.
+Everything that must not outlive a leadership belongs to its ElectedState. A late callback thus reaches only the old object, and
+needs no other guard. New streams get their handler from `current` or `proxy`. A node becomes a proxy when the first mount asks
+it to.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Leadership:
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
         self.leader_state: LeaderState | MirrorState | None = None
         self.proxy_state: ProxyState | None = None
-        self.leaderships = 0  # how many have begun: a generation number
+        self.leaderships = 0  # the number of leaderships that this node has begun
 
     # --- queries ---
 
@@ -121,7 +122,7 @@ class Leadership:
         return self._resources.policy.is_own_node(caller)
 
     def may_stand_by(self, session: int, secret: bytes) -> bool:
-        """Whether this node could take over the mount of this session."""
+        """Whether this node could serve this session as a proxy, and so may accept its standby connection."""
         try:
             record = reads.session(self._resources.store, session) if self.may_proxy() else None
         except CorruptState:
@@ -133,7 +134,7 @@ class Leadership:
         return self.leader_state.downlinks if isinstance(self.leader_state, LeaderState) else None
 
     def elsewhere(self) -> Ending:
-        """The ending for streams at a node that does not lead."""
+        """Return the Ending that tells a client that this node does not lead, and names the leader if it is known."""
         leader = self.leader
         if leader is not None and leader.name == self._name and self.leader_state is not None:
             leader = None  # our own leadership, which is just ending
@@ -200,8 +201,11 @@ class Leadership:
         await self._mirror_check.wait()
 
     def renew(self) -> None:
-        """Begin a new leadership because the state was changed outside the current one (a repair, or a cluster that owns its
-        data again). Clients resume their sessions and drop their caches."""
+        """Restart the leadership, so that its tables are rebuilt from the state.
+
+        This is needed after a repair, and after a fenced cluster has become the owner of its data again. Clients resume their
+        sessions and drop their caches.
+        """
         if self.leader_state is not None:
             _log.info("the state was changed by a repair or promotion; clients reconnect and drop their caches")
             self._change(leading=True)
@@ -223,7 +227,8 @@ class Leadership:
         await self._renewal.wait()
 
     def _begin(self) -> None:
-        is_recent = self._applier.index_applied > self._index_at_start  # an entry from before the start may be days old
+        # Use the last entry's time only if the entry was logged after this node started. An older entry may be days old.
+        is_recent = self._applier.index_applied > self._index_at_start
         if self._applier.last_wall_ns and is_recent:
             self._resources.time.continue_from(self._applier.last_wall_ns)
         source = mirror.find(self._resources.store)
@@ -265,9 +270,10 @@ class Leadership:
         return dict.fromkeys((EndMirror, TurnMirror, MirrorSource), self._on_mirror_changed) | {Fence: self._on_fenced}
 
     def _on_fenced(self, _: Item, __: Result) -> None:
-        """Stop serving as an owner when a switchover has paused this cluster."""
+        """Stop serving clients if the fence pauses this cluster for a switchover."""
         if succession.pause(self._resources.store) is not None:
-            asyncio.get_running_loop().call_soon(self._end_proxy, _PAUSED)  # the applier is still using its observers
+            # deferred, because the applier is still calling the proxy's observers.
+            asyncio.get_running_loop().call_soon(self._end_proxy, _PAUSED)
             if self.leader_state is not None:
                 self._renewal.start(self._renew_when_answered(self.leader_state))
 
@@ -277,7 +283,8 @@ class Leadership:
             self._renewal.start(self._renew_when_answered(self.leader_state))
 
     async def _renew_when_answered(self, leader_state: LeaderState | MirrorState) -> None:
-        await leader_state.writes.wait_for_answers()  # otherwise a successful promotion would be reported as failed
+        # Answer the pending operations first. Otherwise a successful promotion would be reported as failed.
+        await leader_state.writes.wait_for_answers()
         self._change(leading=True)
 
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:

@@ -84,12 +84,15 @@ class Leasing:
         change: Callable[[Claims], Awaitable[_T]],
         tops: Sequence[int] = (),
     ) -> _T:
-        """Run an admin call's `change` with leases suspended. If it raises Blocked, wait with leases allowed, and repeat it."""
+        """Run an admin call's `change` while leases are suspended, and return its result.
+
+        If `change` raises Blocked, allow leases again, wait until the blocking session's claims are released, and retry.
+        """
         while True:
             try:
                 async with self.suspended(volume, tops=tops):
-                    # Authorize every attempt. A tenant could otherwise block its own call with a claim, and the call would run
-                    # just when the revocation of its grant ends the blocking session.
+                    # Authorize every attempt. Otherwise a tenant could block its own call with a claim of its own mount.
+                    # Revoking the tenant's grant would end that mount's session, and the call would then run without a grant.
                     require_grants()
                     return await change(self._leases.claims)
             except Blocked as blocked:
@@ -121,7 +124,10 @@ class Leasing:
                 await self._evict_blockers()
 
     async def _evict_blockers(self) -> None:
-        """Expire the sessions that stay in contact, but never settle their claims. Silent ones expire by themselves."""
+        """Expire the sessions that stay connected, but keep blocking others by never writing their changes back.
+
+        Silent sessions need no eviction, because they expire by themselves.
+        """
         claims = self._leases.claims
         for session in filter(None, map(self._sessions.get, claims.sessions())):
             is_overdue = claims.blocking_s(session.id) > 2 * self._sessions.ttl_s and not session.is_returning

@@ -22,7 +22,7 @@ _READ_ONLY: Final = "this mount is read-only, because it has no session there (-
 
 
 class _NoObstacles:
-    """Implements Obstacles. No mount holds a directory here."""
+    """Implements Obstacles for a mirror, where no request waits because no mount has an exclusive lease."""
 
     def concerns(self, stream: Stream) -> bool:
         return False

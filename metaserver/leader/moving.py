@@ -1,7 +1,7 @@
 """Connects volume moves to one leadership: it runs the departures, and loads or unloads the sessions of moved volumes.
 
-Freezing a volume acts like the end of a leadership for that volume, and thawing it like the start of one. So its mounts see an
-ordinary failover, and other volumes are unaffected.
+A move freezes its volume, and later unfreezes it. For that volume, freezing acts like the end of a leadership, and unfreezing
+like the start of one. So its mounts see an ordinary failover, and other volumes are unaffected.
 """
 
 from __future__ import annotations
@@ -80,6 +80,7 @@ class Moving:
     def _on_step(self, item: Item, result: Result) -> None:
         assert isinstance(item.op, LeaveVolume | ReceiveVolume)
         volume = item.op.volume
+        # For a step of a move, `first` is set if the step has frozen or unfrozen the volume.
         if result.first:
             if moves.is_frozen(self._txn, volume):
                 self._unload(volume)

@@ -19,7 +19,7 @@ _READ_ONLY: Final = "this mount was started while the cluster had no leader, and
 
 
 class ProxyState(ServingState):
-    """The components of a proxy. `cluster` reports which node leads, and the time of the last contact with it."""
+    """The components of a proxy. `cluster` reports which node leads, and when this node last heard from the leader."""
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))
@@ -50,8 +50,10 @@ class ProxyState(ServingState):
     def _on_received(self, _: Item, result: Result) -> None:
         """Drop the shared leases when a volume moves back to this group.
 
-        They may be stale, because exclusive leases that the other group granted did not end them.
+        These leases may be stale: the other group may have granted exclusive leases in the meantime, without notifying this
+        proxy.
         """
+        # For ReceiveVolume, `first` is set if the step has activated the volume in this group.
         if result.first and (uplink := self._link.get()) is not None:
             uplink.shared.clear()
 

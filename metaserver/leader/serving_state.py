@@ -53,7 +53,7 @@ class ServingState(SessionOwner):
         self._objects = ObjectRequests(resources, tables.txn_with_snapshots)
 
     def _local_sessions(self, resources: ServerResources) -> Sessions:
-        """Create the session table for a proxy or a mirror, whose sessions are not in its log."""
+        """Create the session table for a proxy or a mirror. These sessions exist only in memory, not in the Raft log."""
         config, local = resources.config, LocalSessions(resources.time.steady_ns())
         sessions = Sessions(
             local, local.records.get, resources.clock, self, ttl_s=config.session_ttl_s, sessions_max=config.sessions_max

@@ -1,17 +1,20 @@
 """Decides when the leader may execute a request, given the leases that mounts hold.
 
-- A request waits until other sessions have returned the directories in its footprint (invariant L1).
-- A change also waits for the holders of revoked leases on them (claims.py).
-- A member of a rotation first waits for its quantum (rotations.py).
-- A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
+- A request waits until other sessions have returned their leases on the directories that it uses (invariant L1).
+- If such a lease was revoked, a change also waits until the former leaseholder has written back (claims.py).
+- A mount in a lease rotation first waits for its turn, which is called its *quantum* (rotations.py).
+- A change also waits for leaseholders if it may need their *headroom*: the quota that is kept free for their unsent changes,
+  one fixed *window* for each leaseholder (headroom.py).
 - An open waits while a policy's removal of its file is being logged (pending_removals.py).
-- A request whose result aggregates many directories waits for reports: the leaseholders write back, but keep their leases.
+- A request whose result aggregates many directories waits for *reports*: the leaseholders write back, but keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
   mount has done since, it is refused (conflicts.py). If it merely runs into another mount's lease, its mount must resend it.
 
 A change from a journal has `at_ns`, the time at which the mount made it. It is late if its lease was revoked, or came from an
 earlier leader. Changes that no lease covers, including late ones, are tracked until they are applied. No lease is granted on
 the inodes that they affect, because the leaseholder's copy would miss the change.
+
+The *owners* of an inode are its user and its group.
 """
 
 from __future__ import annotations
@@ -171,9 +174,9 @@ class Admission:
         if recalls:
             table.wait(recalls, partial(again, reported))
             return True
-        # No lease conflicts, but the holder of a revoked one may have unsent changes, such as a lock file (invariant L10). A
-        # change that opens a file must not wait here, because an unanswered open holds back its session's releases.
-        # `refusal_by_claim` makes the client retry it instead.
+        # No lease conflicts, but the holder of a revoked lease may have unsent changes, such as the creation of a lock file
+        # (invariant L10). So wait for that session. A change that opens a file must not wait here, because its client reports
+        # no closed files while an open is unanswered. `refusal_by_claim` makes the client retry such a change instead.
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
             table.claims.wait(blocker, stream, partial(again, False))
             return True
@@ -228,8 +231,9 @@ class Admission:
     def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
         """Whether the request must wait for the session's quantum in a rotation.
 
-        That is the case if a member without the lease uses the directory, or changes a file in it. Reads of files never wait:
-        the Open that follows a cached open must arrive before the leader deletes a removed file.
+        It must if the session is in the rotation but lacks the lease, and the request uses the directory or changes a file in
+        it. Reads of files never wait, because the Open that follows a cached open must arrive before the leader deletes a
+        removed file.
         """
         rotated_directory = self._table.rotations.directories.get(session)
         if rotated_directory is None or kind not in footprint.FIELDS or self._table.holds(session, rotated_directory):
@@ -283,7 +287,7 @@ class Admission:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
     def _awaits_headroom(self, stream: Stream, request: meta_pb2.Request, kind: str, resume: Callable[[], None]) -> bool:
-        """Recall the leaseholders that a change displaces. If there are any, return True and call `resume` afterwards."""
+        """Recall the leaseholders whose headroom a change needs. If there are any, return True and call `resume` afterwards."""
         table, volume, message = self._table, stream.volume, getattr(request, kind)
         scope, cost_bytes, rescopes, changes, _ = self._charge(stream, request, kind)
         # A lease's accounts are fixed when it is granted. If its directory moved under other quotas, the lease would keep
@@ -306,7 +310,7 @@ class Admission:
         return True
 
     def _cut_off_by_rename(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
-        """Return the leaseholders for which a rename moves a directory out of the granted subtree.
+        """Return the leaseholders that would lose access to a directory, because the rename moves it out of their grants.
 
         They must write back first, because their changes in that directory would be refused afterwards.
         """
@@ -358,8 +362,9 @@ class Admission:
         else:
             scope = owner_scope(stream.volume, owners)
             cost_bytes = (charge.cost_bytes or footprint.cost_bytes(self._txn, kind, message)) + restored_bytes
-            # This change follows journal changes that may not be applied yet, and that may alter the file's owner or size.
-            # Those can charge only owners that the session has reserved, and add at most one window.
+            # This change follows journal changes that may not be applied yet, and that may alter the file's owner or size. So
+            # also charge all owners that the session has reserved, which are the only ones that its journal can set. For a
+            # chown, add one window, which is the most that the file can have grown.
             if request.after:
                 scope += tuple(self._table.headroom.reserved(stream.session))
                 cost_bytes += is_chown * footprint.WINDOW_BYTES
@@ -407,7 +412,7 @@ class Admission:
         elif parents:
             scopes = [scope_of(parents)]
         else:
-            inodes = self._inodes(kind, message)[::-1]  # the target of a copy first
+            inodes = self._inodes(kind, message)[::-1]  # reversed, so that the target of a copy comes before its source
             scopes = [scope_of(ino for inode in inodes for ino in ancestors.parents_of(txn, inode))]
         scope = scopes[0] if len(scopes) == 1 else tuple(dict.fromkeys(scopes[0] + scopes[1]))
         if not scope:
@@ -448,7 +453,8 @@ class Admission:
         message = getattr(request, kind)
         if reason := conflicts.of(self._txn, session, request, kind):
             return FsError(errno.EIO, reason)
-        # Claims keep other mounts out of a tree that this mount has renamed. Without them, each moved file must be checked.
+        # While the session has claims, other mounts cannot write in a tree that it has renamed. Without claims, each moved file
+        # must be checked.
         if not self._has_claims(session) and (reason := conflicts.of_moves(self._txn, session, request, kind)):
             return FsError(errno.EIO, reason)
         renamed = self._renamed_victims(session, request, kind) if request.after or kind == "run" else []
@@ -465,10 +471,10 @@ class Admission:
         return None
 
     def _renamed_victims(self, session: int, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
-        """Return the files that a change may remove or replace under a name that an unapplied rename will give them.
+        """Return the files that a change may remove or replace, once the session's unapplied renames have taken effect.
 
-        Each file comes with its request or step. Only files in the directories of such renames count, so that a refusal reveals
-        nothing about other files.
+        The state still shows these files under their old names. Each file comes with its request or step. Only files in the
+        directories of those renames count, so that a refusal reveals nothing about other files.
         """
         if not (victims := conflicts.victims(self._txn, request, kind)):
             return []
@@ -556,8 +562,10 @@ def _tops(stream: Stream) -> tuple[int, ...]:
 
 
 def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
-    """Whether a request depends on directories that it does not name, as clones, snapshots, the trash, accounts and a mirror's
-    strong reads do."""
+    """Whether a request depends on directories that it does not name.
+
+    Examples are clones, snapshots, reads of the trash or of quota usage, and a mirror's strongly consistent reads.
+    """
     if kind == "getxattr":
         return bool(message.name.startswith(b"keel."))
     if kind == "list_changed":

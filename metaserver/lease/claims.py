@@ -26,7 +26,7 @@ _REMOVED_MAX: Final = 1024  # claims deleted per operation
 
 
 class Blocked(MetaserverError):
-    """An admin call has changed nothing, and must wait for the claims of `session` (`Leasing.change_names`)."""
+    """An admin call was not executed, and must wait until `session` releases its claims (`Leasing.change_names`)."""
 
     def __init__(self, session: int) -> None:
         self.session = session
@@ -93,7 +93,7 @@ class Claims:
     def blocker(self, volume: int, directories: Iterable[int], requester: int = 0) -> int:
         """Return a session other than `requester` whose unsettled claims block changes in these directories, or 0.
 
-        A session blocks a directory if it may have changed it, or may have moved one of its ancestors.
+        A session blocks a directory if its unsent changes may affect that directory, or may move one of its ancestors.
         """
         if (sessions := self._sessions.get(volume)) is None:
             return 0
@@ -151,7 +151,7 @@ class Claims:
             self._unneeded.setdefault(session, set()).add(directory)
 
     def keep(self, session: int, directory: int) -> None:
-        """Undo `release`."""
+        """Cancel the deletion that `release` has scheduled."""
         if session in self._unneeded:
             self._unneeded[session].discard(directory)
 

@@ -1,10 +1,14 @@
-"""Stops a restricted client from using quota that is reserved for the write-back changes of other mounts.
+"""Stops a client with a restricted grant from using quota that is reserved for other mounts' write-back changes.
 
-A change from a journal never waits for headroom, so headroom.py trusts each leaseholder to stay within its window. This module
-enforces the window. It must never refuse an honest mount, which has already reported the change as successful. The rules
-therefore count only the bytes that a request itself declares: the state lags behind the journal, so an estimate from the state
-could be too high. Only a chown needs such an estimate. So under user and group quotas, a mount first gets EAGAIN, and resends
-its changes one by one.
+Each leaseholder has a *window*: a fixed amount of quota that its unanswered changes may use. The leader keeps that much
+*headroom* free for each leaseholder (headroom.py). A change from a journal never waits for headroom, so this module enforces
+the window.
+
+An honest mount must never be refused, because it has already reported the change as successful. So only the bytes that a
+request itself declares are counted. An estimate from the state could be too high, because the state lags behind the journal.
+
+Only the cost of a chown must be estimated from the state. So under user and group quotas, a mount that seems to exceed its
+window first gets EAGAIN, and resends its changes one by one.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
 class _Window:
     """How much of its window a journal has used.
 
-    - `pending`: the cost in bytes and the footprint.count of each unanswered request, by seq.
+    - `pending`: the cost in bytes and the number of changes of each unanswered request, by seq.
     - `spent_bytes`: the cost of changes that were answered after the session's leases were recalled or lost.
     - `owners`: the user and group accounts that the unanswered changes charge.
     """
@@ -77,7 +81,7 @@ class GrowthLimits:
         self._owners_unlimited = owners_unlimited
         self._windows: defaultdict[int, _Window] = defaultdict(_Window)  # by session
         self._steps: dict[tuple[int, int], int] = {}  # unanswered changes over STEP_BYTES, by session and seq
-        self._steps_bytes: Counter[int] = Counter()  # their sum by volume
+        self._steps_bytes: Counter[int] = Counter()  # the total size of `_steps`, by volume
 
     def is_too_large_for_leases(self, volume: int) -> bool:
         """Whether the volume is too close to BYTES_MAX for leases, or its ledger is damaged."""
@@ -109,7 +113,7 @@ class GrowthLimits:
             return  # applying the change will report the corruption
 
     def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
-        """Release what `begin` has reserved for a change that has its result, or that the client will send again."""
+        """Release what `begin` has reserved for a change. `answered` is false if the change got no result."""
         if self._steps:
             adjust(self._steps_bytes, volume, -self._steps.pop((session, seq), 0))
         if (window := self._windows.get(session)) is not None:
@@ -137,8 +141,9 @@ class GrowthLimits:
     def _take_window(self, session: int, subtree: Subtree, seq: int, size: int, changes: int, owners: Scope) -> None:
         """Charge a change to its journal's window. Raises FsError if it needs headroom that is kept for others.
 
-        A journal may exceed its window as long as there is headroom, because a late journal may predate the limit. A recalled
-        journal may charge owners that it has not reserved, because it may predate the first user or group quota.
+        A journal may exceed its window as long as there is headroom, because a late journal may have been written before the
+        limit was set. Likewise, a recalled journal may charge users and groups that its mount has not reserved, because it may
+        have been written before the first user or group quota was set.
         """
         window, table = self._windows[session], self._table
         # Do not charge a resent change twice, or an honest mount could exceed its window.
@@ -161,8 +166,8 @@ class GrowthLimits:
         if exceeds or not (is_reserved and table.count(session)):
             scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
             others = table.headroom.displaced(scope, pending_bytes, pending_changes) - {session}
-            # The core ignores the space of snapshots when it checks a journal's change against a quota. So only the window
-            # keeps a journal from using that space a second time.
+            # The core ignores the space that snapshots retain when it checks a journal's change against a quota. So this check
+            # must keep a journal that exceeds its window from using quota that snapshots already occupy.
             if exceeds and (others or table.headroom.is_taken_by_snapshots(scope, pending_bytes, pending_changes)):
                 # The cost of a chown may be overestimated while other changes are pending, so let the mount retry first.
                 code = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
@@ -187,10 +192,10 @@ class GrowthLimits:
         self._steps_bytes[session.volume] += size
 
     def _require_quota(self, subtree: Subtree, kind: str, message: Any, size: int) -> None:
-        """Raise EDQUOT if a removed file would outgrow the quota of the grant's directory, and so take headroom from leases.
+        """Raise EDQUOT if a removed but open file would outgrow the quota of the grant's directory.
 
-        The check allows twice the quota, because all `size` bytes may be overwrites. A fallocate is checked for every file,
-        because the file's removal may already be in flight.
+        Such a file could otherwise use up the headroom of leaseholders. The check allows twice the quota, because all `size`
+        bytes may be overwrites. A fallocate is checked for every file, because the file's removal may already be in flight.
         """
         txn = self._txn
         inode = footprint.find(txn, footprint.inodes(kind, message)[-1])

@@ -1,7 +1,7 @@
 """Keeps headroom below quotas for changes that leaseholders have reported as successful, but not yet written back.
 
-A leaseholder's unanswered changes fit into its window (footprint.py), and each answer frees a part of the window again.
-Invariant L3:
+An account's *headroom* is its unused quota. A leaseholder's unanswered changes may use at most a fixed amount of quota, its
+*window* (footprint.py), and each answer frees a part of the window again. Invariant L3:
 
     an account's headroom >= one window for each leaseholder below it + the cost of other changes in progress
 
@@ -10,9 +10,10 @@ headroom is too small, it recalls the leases. Near a limit, the service therefor
 Soft limits count like hard ones. The space that snapshots retain can grow by any amount at once. Such growth causes recalls,
 but never the refusal of a journal's change that is within its window (core/space/budgets.py, growth.py).
 
-A lease determines which directories a mount charges, but not which users and groups. So the mount reserves each owner before it
-first charges that owner, and counts as a leaseholder of the owner's account until its last lease ends. It also counts as a
-leaseholder of `any_owner`, which stands in for the accounts of a change whose owners are not known yet.
+A lease determines which directories a mount charges, but not which *owners* (users and groups). So the mount reserves each
+owner before it first charges that owner. Until its last lease ends, the mount then counts as a leaseholder of that owner's
+account. It also counts as a leaseholder of the pseudo-account `any_owner`, which is charged for changes whose owners are not
+known yet.
 """
 
 from __future__ import annotations
@@ -64,7 +65,8 @@ class HeadroomKeeper:
     def scope(self, volume: int, directories: Iterable[int]) -> Scope:
         """Return the accounts with limits among these directories, their ancestors and the volume.
 
-        Ignores removed directories and those beyond the reach of one walk up the tree, because no single change charges them.
+        Removed directories are ignored. So are those beyond the work limit of one walk up the tree, because a single change
+        does not charge them.
         """
         txn = self._txn
         existing = (ino for ino in directories if txn.get(keys.tree(ino)) is not None)
@@ -104,14 +106,16 @@ class HeadroomKeeper:
         self.count_lease(session, tuple(self._owners.pop(session, ())), -1)
 
     def count_change(self, scope: Scope, cost_bytes: int, by: int, changes: int = 1) -> None:
-        """Count a change without a lease that begins (`by` is 1) or ends (-1). `changes`: see footprint.count."""
+        """Count a request without a lease that begins (`by` is 1) or ends (-1). `changes` is 1, or the steps of a run."""
         for account in scope:
             adjust(self._bytes, account, by * cost_bytes)
             adjust(self._changes, account, by * changes)
 
     def admits_lease(self, scope: Scope) -> bool:
-        """Whether there is headroom for another leaseholder, with one window to spare: otherwise its first change would end the
-        lease."""
+        """Whether these accounts have headroom for another leaseholder.
+
+        This requires two free windows. With only one, the leaseholder's first change would already cause a recall.
+        """
         return all(self._fits(account, 2 * WINDOW_BYTES, 2 * WINDOW_CHANGES) for account in scope)
 
     def displaced(self, scope: Iterable[bytes], cost_bytes: int, changes: int = 1) -> set[int]:
@@ -120,7 +124,7 @@ class HeadroomKeeper:
         return {session for account in tight for session in self._leaseholders[account]}
 
     def is_taken_by_snapshots(self, scope: Iterable[bytes], cost_bytes: int, changes: int) -> bool:
-        """Whether a directory that pays for snapshots lacks the headroom for a change of this cost."""
+        """Whether an account that is charged for snapshots lacks the headroom for a change of this cost."""
         paying = [account for account in scope if budgets.of_account(self._txn, account).saved != budgets.NOTHING]
         return not all(self._fits(account, cost_bytes, changes) for account in paying)
 
@@ -153,8 +157,8 @@ class HeadroomKeeper:
         if not kind:  # the `any_owner` pseudo-account
             return size < BYTES_MAX
         usage = quotas.of_owner(self._txn, volume, kind, keys.short_at(account, 6))
-        # An account without limits of its own gets the current defaults as soon as it becomes empty, which a journal can cause.
-        # So the windows must fit the defaults too.
+        # An account without its own limits gets the current default limits as soon as its usage drops to zero. A journal can
+        # cause that, so the windows must also fit the default limits.
         gets_defaults = usage.limits is None or usage.inherited
         if gets_defaults and not _allow(quotas.of_owner(self._txn, volume, kind, DEFAULT_ID).limits, size, inodes):
             return False

@@ -4,9 +4,10 @@ A new directory can be leased at once, because no other mount has seen it. For a
 lease in the table, then has the other mounts drop the directory from their caches, logs the claim, and only then sends the
 lease. If another mount uses the directory in between, the lease is dropped and the request is refused.
 
-A lease in the trash allows only removals, so it needs no headroom. It gets no claim either, because no program creates lock
-files there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease. A restore
-recalls the leases in its tree, and the core refuses removals that arrive after it (Unlink.in_trash).
+A lease in the trash allows only removals, so no quota is set aside for it (headroom.py). It gets no claim either, because no
+program creates lock files there. The service adds and evicts trash entries without a recall, and the resulting invalidation
+ends the lease. A restore recalls the leases in the restored tree, and the core refuses removals that arrive after the restore
+(Unlink.in_trash).
 """
 
 from __future__ import annotations
@@ -46,14 +47,15 @@ from keelfs.raft.errors import ReplicationError
 HELD_MAX: Final = 40_000
 #: The most entries that come with one lease.
 ENTRIES_MAX: Final = 20_000
-#: A lease is refused if another mount would need too many requests to refill its cache. This many are always acceptable.
+#: A lease makes other mounts drop the directory from their caches. It is refused if one of them would need too many requests to
+#: refill its cache, but up to this many are always acceptable.
 _REFILL_REQUESTS_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
 _OWNERS_PER_REQUEST: Final = 4  # a chown names the most: the old and the new user and group
 
-#: The records for a mount, and the files among them.
+#: The Lease message with the state records for a mount, and the files that the lease covers.
 _Collected = tuple[meta_pb2.Lease, list[Inode]]
 
 
@@ -142,8 +144,10 @@ class Lessor:
         self.interest.make_exclusive(stream.session, directory, files, max(entries_max, _REFILL_REQUESTS_MIN), claim)
 
     def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
-        """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with
-        subdirectories has no queue, because every path through it would wait."""
+        """Update a session's position in a directory's lease rotation, and answer when its turn begins or it has left.
+
+        A directory with subdirectories gets no rotation, because every path lookup through it would have to wait.
+        """
         rotations, session = self.table.rotations, stream.session
 
         def answer() -> None:
@@ -173,8 +177,11 @@ class Lessor:
         if not 0 < len(owners) <= _OWNERS_PER_REQUEST or max(owners) >= 2 * footprint.GROUP:
             raise FsError(errno.EINVAL, f"a request reserves 1 to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
-            table.wait([(session, EVERYTHING)])  # the mount then reserves only the owners that it still needs
-        may_reserve = table.may_use_leases(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
+            # Too many users and groups are reserved. A full recall releases them all, and the mount then reserves only those
+            # that it still needs.
+            table.wait([(session, EVERYTHING)])
+        # Inode 0 skips the checks of a specific directory.
+        may_reserve = table.may_use_leases(session) and table.is_available(session, stream.volume, 0)
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
@@ -288,13 +295,13 @@ class Lessor:
                 # The lease on the parent is lost, but the rest of the journal may still change the new directory. Keep other
                 # mounts from changing it until the session has written back.
                 self.table.claims.unsettle(item.session, directory.volume, (directory.ino,))
-        # The response to a run cannot carry leases.
+        # A mkdir that is a step of a run gets no lease, because the response to a run cannot carry one.
         elif item.op.claims and session.stream is not None and not item.is_step:
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 if (lease := self._offer(session.stream, directory)) is not None:
                     self.table.add(directory.ino, lease)
-        # The mkdir may have written a claim (core/lock/claims.py). Delete it unless it is leased or unsettled, or it could
-        # block changes needlessly after a failover.
+        # The mkdir may have written a claim (core/lock/claims.py). Delete the claim unless the session has the lease or may
+        # have unsent changes there. Otherwise it could block changes needlessly after a failover.
         if (item.at_ns or item.op.claims) and not self.table.holds(item.session, directory.ino):
             self.table.claims.release(item.session, directory.ino)
 
@@ -315,8 +322,8 @@ class Lessor:
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """End the leases on directories that an entry has removed, and recall leaseholders that have run out of headroom.
 
-        This must run before the entry's answers are sent. Each answer frees a part of the leaseholder's window, which it would
-        otherwise fill with changes for which there is no headroom (invariant L3).
+        This must run before the entry's answers are sent. Each answer allows the leaseholder to make further local changes, for
+        which there might be no quota left (invariant L3).
         """
         table = self.table
         while self._removed:

@@ -1,7 +1,7 @@
-"""Tracks changes and opens of inodes that a policy is about to remove, so that its final check need not walk them again.
+"""Tracks changes and opens of the inodes that a policy is about to remove.
 
-These inodes get no new leases. A proposed removal cannot be withdrawn, so opens that arrive after the proposal wait for its
-outcome.
+The final check before the removal then need not read these inodes again. They get no new leases. A proposed removal cannot be
+withdrawn, so opens that arrive after the proposal wait for its outcome.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class PendingRemoval:
     """
 
     inodes: set[int] = field(default_factory=set)
-    changed: set[int] = field(default_factory=set)  # includes recorded reads
+    changed: set[int] = field(default_factory=set)  # a read that is recorded in the use map also counts as a change
     opened: set[int] = field(default_factory=set)
     is_proposed: bool = False
     waiting_opens: list[Callable[[], None]] = field(default_factory=list)

@@ -26,7 +26,7 @@ BYTES_MAX: Final = 4 << 20
 LOAD_RECORDS_MAX: Final = 1024
 LOAD_BYTES_MAX: Final = 256 << 10
 NAMES_MAX: Final = 512
-#: A larger file has too many chunks, and gains nothing from a lease.
+#: A lease does not cover files larger than this. They have too many chunk records, and gain nothing from a lease.
 _FILE_BYTES_MAX: Final = 16 * CHUNK_BYTES
 
 

@@ -1,8 +1,8 @@
 """The queues of mounts that pass the lease on one directory among them (docs/concepts/leases.md, "Rotation").
 
-The first session in a queue has the *quantum*. The leader defers the other members' requests for the directory, so that they do
-not recall the lease. The lease itself is granted and recalled as usual, so coherence does not depend on these queues. They
-delay only sessions that have asked to join.
+The first session in a queue has the *quantum*: its turn to use the directory. The leader defers the other members' requests for
+the directory, so that these requests do not recall the lease. The lease itself is granted and recalled as usual, so coherence
+does not depend on the queues. Only sessions that have asked to join are delayed.
 
 A rotation helps only if all busy mounts take part. So when one gives up, all pause for the same time, and retry together.
 """
@@ -18,11 +18,13 @@ from keelfs.base.bounded import Recent
 #: Together, these bound how long a request is held back. Mounts end their quantum much sooner by themselves.
 MEMBERS_MAX: Final = 8
 QUANTUM_MAX_S: Final = 1.0
-#: Each pause is twice as long as the one before, unless that ended more than PAUSE_MAX_S ago.
+#: The first pause of a rotation lasts PAUSE_S, and each further one twice as long. The backoff is reset if the previous pause
+#: ended more than PAUSE_MAX_S ago.
 PAUSE_S: Final = 0.5
 PAUSE_MAX_S: Final = 120.0
-#: A rotation is paused at this age. Members compare each round with their rate before the rotation, when the servers may have
-#: been slow, and the pause lets them measure again. By this age, the backoff has been reset to PAUSE_S.
+#: A rotation is paused after running this long. Members judge a rotation by comparing their throughput with a baseline from
+#: before it began. The servers may have been slow then, so the pause lets members measure a new baseline. The pause is short,
+#: because the backoff has been reset by then.
 AGE_MAX_S: Final = PAUSE_MAX_S
 _PAUSES_MAX: Final = 4096
 

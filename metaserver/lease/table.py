@@ -1,15 +1,16 @@
 """The table of exclusive leases: which session holds which directory, and the recalls that are in progress.
 
-A leaseholder answers a recall once it has written back all its changes. If it has not answered after a lease period, the leader
-revokes the lease, and the leaseholder's remaining changes become late. Until they arrive or the session ends, other mounts may
-only read the directory (claims.py).
+A recall asks for one directory, for EVERYTHING that a session holds, or only for a REPORT, after which the session keeps its
+leases. A leaseholder answers once it has written back all its changes. If it has not answered after a lease period, the leader
+revokes the lease, and the session and its remaining changes become *late*. Until these changes arrive or the session ends, its
+claim is *unsettled*, and other mounts may only read the directory (claims.py).
 
 The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
 recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
 
 Invariants
  - A directory has at most one lease (L1). `_held` lists the same leases by session, and has no empty set.
- - All leases of a session are in one volume, and the headroom counts each exactly once (L3).
+ - All leases of a session are in one volume, and `headroom` counts each lease exactly once (L3).
  - Each recall ends once: by its answer, by a revocation, or with its session.
 """
 
@@ -69,7 +70,7 @@ class Lease:
 
 
 class Leaseholder(NamedTuple):
-    """The mount that holds a directory, by its client's name."""
+    """A leased directory, and the client name of the mount that holds it."""
 
     directory: int
     client: str
@@ -86,8 +87,8 @@ class SlowRecall(NamedTuple):
 class _Recall:
     """An unanswered recall.
 
-    The callbacks in `waiting` run when it ends. Those in `later` asked for a report after this one was requested, and need
-    another, because this one may miss newer changes.
+    The callbacks in `waiting` run when the recall ends. The callbacks in `later` asked for a report while this REPORT recall
+    was already in progress. They need a second report, because the first may miss newer changes.
     """
 
     since_s: float
@@ -163,7 +164,7 @@ class LeaseTable:
         return ino in self._held.get(session, ())
 
     def hidden_among(self, session: int, directories: frozenset[int]) -> frozenset[int]:
-        """Return the `directories` that other sessions have leased, and whose attributes at the leader may thus be stale."""
+        """Return the `directories` that other sessions have leased. The leader's attributes of these may be stale."""
         return frozenset(filter(self._leases.__contains__, directories)) - self._held.get(session, set())
 
     def others_hold(self, session: int) -> bool:
@@ -242,7 +243,7 @@ class LeaseTable:
         return session in self._late
 
     def may_hold(self, session: int) -> bool:
-        """Whether the session has leases, or changes that it made under earlier ones."""
+        """Whether the session has leases, or may have unsent changes from leases that it has lost."""
         return session in self._held or session in self._late
 
     def may_use_leases(self, session: int) -> bool:
@@ -277,8 +278,8 @@ class LeaseTable:
         """Whether the session may get this directory, as far as leases and recalls are concerned."""
         if ino in self._leases or volume in self._barred or volume in self._awaited:
             return False
-        # The session's answer to a recall of EVERYTHING ends all its leases, and would end a new one too. A late session must
-        # write back first, because a new lease would make its old journal look protected by claims.
+        # Grant nothing during a recall of EVERYTHING, because the session's answer would end the new lease too. A late session
+        # must write back first, because a new lease would make its old journal look protected by claims.
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
         # A leaseholder changes the directory without asking, so a lease would bypass another session's unsettled claim (L10).
@@ -384,8 +385,8 @@ class LeaseTable:
         session, target = key
         self._recalls[key] = _Recall(self._clock(), waiting)
         if target == EVERYTHING:
-            # Drop the leases that are not sent yet. Otherwise one could reach the mount after this recall, and the mount's
-            # answer would end it here while the mount still uses it.
+            # Drop the leases that are not sent yet. Otherwise such a lease could reach the mount after this recall. The mount's
+            # answer would then remove the lease from this table while the mount still uses it.
             self.drop(session, [ino for ino in self._held.get(session, ()) if not self._leases[ino].is_sent])
             self.recalled += self.count(session)
         elif target != REPORT:

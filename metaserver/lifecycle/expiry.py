@@ -1,8 +1,8 @@
 """Proposes the removal of expired entries, after the checks that only the leader can make: leases and open files.
 
-A unit may be too large to check in one step. So the leader walks it again in many steps, and tracks changes and opens of the
-entries that it has already visited (lease/pending_removals.py). It makes the final decision while no log entry is in flight,
-and puts the removal first in the next entry.
+A unit may be too large to check without yielding. So the leader walks the unit in many steps, and tracks changes and opens of
+the files that it has already visited (lease/pending_removals.py). It makes the final decision while no log entry is in flight,
+and puts the removal first in the next log entry, so that no change can come in between.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.answers import settle
 
-#: A batch is one step. It ends at this much work (see `work_of`), which is about 64 ordinary files.
+#: The most work (see `work_of`) in one batch of removals, which is about 64 ordinary files.
 BATCH_WORK: Final = 2048
 _REMOVAL_WORK: Final = 30
 
@@ -110,7 +110,10 @@ class Expirer:
                     await free_owners(self.resources.store, self.writes, self.share, volume, removal.entry.inode.ino)
 
     def _propose(self, policy: DirectoryPolicy, due: DueEntry) -> asyncio.Future[Result]:
-        """Submit a removal synchronously. With `Writes.call` in a task, clients' changes could be logged before it."""
+        """Submit a removal without yielding to the event loop, and return a future of its result.
+
+        If a task called `Writes.call` instead, clients' changes could be logged between the final check and the removal.
+        """
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         item = Item(0, 0, 0, expire.proposal(policy, due))
         self.writes.submit(item, None, partial(settle, answer), due.entry.inode.volume, overtakes=True)
@@ -127,7 +130,7 @@ class Expirer:
         return not self.leases.claims.blocker(volume, directories)
 
     async def _inspect(self, due: DueEntry, pending: PendingRemoval) -> set[int] | SkipReason:
-        """Walk a unit again, and add its inodes to the pending removal. Returns them, or why the unit must stay."""
+        """Walk a unit again, and add its inodes to `pending`. Return the inodes, or the reason why the unit must be kept."""
         due_unit, selection = due.unit, due.rule.selection
         assert due_unit is not None
         age_s = max(selection.unused_ns or 0, selection.unmodified_ns or 0) / 1e9
@@ -173,7 +176,7 @@ class Expirer:
         return any(await asyncio.gather(*answers))
 
     def _removable(self, batch: Sequence[DueEntry], report: PassReport) -> list[DueEntry]:
-        """Count the entries that must stay, and return the others."""
+        """Return the entries that can be removed now, and count the others as skipped in `report`."""
         txn, removable = self.resources.store, []
         accounting = UsageAccounting(WriteBuffer(txn), self.writes.now_ns)
         for due in batch:
@@ -198,7 +201,7 @@ class Expirer:
 def _undisturbed(
     batch: Sequence[DueEntry], contents: dict[Unit, set[int] | SkipReason], pending: PendingRemoval, report: PassReport
 ) -> list[DueEntry]:
-    """Count the units that have failed their inspection or were used since, and return the other entries."""
+    """Return `batch` without the units that failed `_inspect` or were used since. Count those as skipped in `report`."""
     remaining = []
     for due in batch:
         inodes = set() if due.unit is None else contents[due.unit]

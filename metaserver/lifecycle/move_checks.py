@@ -1,4 +1,4 @@
-"""The final checks before a slice changes its storage class, which can be long after the pass selected its files."""
+"""The final checks before a slice moves to another storage class, which can be long after a pass selected its files."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ class FileUsers:
 class MoveChecks:
     """The checks for one batch.
 
-    `slots` has the slots of the volume's visible snapshots. `needed` has the snapshots that are held or mounted.
+    `slots` identifies the volume's user snapshots by the short numbers that appear in their inode numbers. `needed` has the
+    snapshots that are held or mounted.
     """
 
     txn: ReadTxn
@@ -81,7 +82,7 @@ class MoveChecks:
         return None
 
     async def _is_in_use(self, due_unit: Unit, cutoffs: Cutoffs) -> bool:
-        """Whether any part of a unit is open, or was changed or read since the walk."""
+        """Whether any part of a unit is open, or was changed or read since the pass selected the unit."""
         if due_unit not in self._units_in_use:
             unit = due_unit.reloaded(self.txn)
             are_open = [
@@ -107,7 +108,8 @@ class MoveChecks:
     def _is_needed(self, file: DueFile) -> bool:
         """Whether a held or mounted snapshot may contain the file.
 
-        The history records cover the case that the file or an ancestor has been moved out of the snapshot's directory.
+        The file or an ancestor may have been renamed out of the snapshot's directory since, so their history records are
+        checked too.
         """
         ino = file.entry.inode.ino
         lineage = {ino, *(number for number, _ in quotas.above(self.txn, file.entry.directory.inode.ino))}

@@ -1,11 +1,15 @@
-"""Changes the storage classes of slices: the moves that a pass has planned, and the recalls of users.
+"""Changes the storage classes of slices.
 
-Rules
- - A change is logged before its first request to the store. So the next leader resumes each recall, and each move that the
-   store has started. It drops the other moves, whose files may no longer be due.
- - Each volume has one task. So a move and a recall of one slice never overlap, and no volume waits for another's store.
- - A plan is only in memory, and the next pass replaces it.
- - If a slice is deleted during its change, the store may keep a copy of one block. That is garbage, which `keelfs gc` finds.
+In this module, a *move* takes a slice to the class that a policy's pass has planned. A *recall* brings it back to the default
+class at a user's request. Both are *changes*, and a recall is a change with an empty class name.
+
+Rules:
+
+- A change is logged before its first request to the store. So the next leader resumes each recall, and each move that the store
+  has started. It drops the other moves, because their files may no longer be due.
+- Each volume has one task. So a move and a recall of one slice never overlap, and no volume waits for another's store.
+- A plan is only in memory, and the next pass replaces it.
+- If a slice is deleted during its change, the store may keep a copy of one block. That is garbage, which `keelfs gc` finds.
 """
 
 from __future__ import annotations
@@ -50,11 +54,11 @@ BATCH_SLICES: Final = 64
 CHUNKS_MAX: Final = 100_000
 _CHUNKS_MIN: Final = 2000
 _FAILURES_MAX: Final = 10_000
-#: A pass waits this long for its moves, which continue afterwards.
+#: A pass waits at most this long for its moves. Unfinished moves continue in the background.
 SHORT_PLAN_S: Final = 30.0
 _SCAN_INTERVAL_S: Final = 5.0
 _MIRROR_S: Final = 1.0
-#: Pending restores are polled with backoff, because the store bills each request.
+#: Pending recalls from an archive class are polled with backoff, because the store bills each request.
 _POLL_MIN_S: Final = 0.25
 _POLL_MAX_S: Final = 900.0
 _FAILURES: Final = (FsError, CorruptState, ReplicationError)
@@ -230,7 +234,10 @@ class VolumeMover:
     # --- planned moves ---
 
     async def _execute_plan(self, plan: MovePlan) -> None:
-        """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
+        """Execute the moves of a plan, until it is complete or another plan replaces it.
+
+        Moves to archive classes come last, because they may have to wait for a mirror to copy the data.
+        """
         by_class = defaultdict[PricedClass, list[PlannedMove]](list)
         try:
             async for move in paced(plan.moves.values()):
@@ -251,7 +258,10 @@ class VolumeMover:
             self._mover.news.notify_all()
 
     async def _await_turn(self, plan: MovePlan, target: PricedClass) -> bool:
-        """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
+        """Wait until the next batch may move to `target`, and return whether the plan is still current.
+
+        Pending recalls run first. A move to an archive class also waits until the mirrors have copied the data.
+        """
         while True:
             await self._poll()
             mirrors = self._mover.mirrors.progress() if target.is_archive else ()
@@ -277,7 +287,7 @@ class VolumeMover:
         async def attempt(move: PlannedMove) -> None:
             try:
                 plan.settle(move, await self._move(plan, objects, move, outcome))
-            except FsError as error:  # the change stays in the state, for `_poll`
+            except FsError as error:  # the change stays in the state, so `_poll` will finish or drop it
                 plan.settle(move, NotMoved.FAILED, error.detail)
                 self._failures.put(move.slice, FsError(error.errno, error.detail))
                 failures.append(error)
@@ -305,7 +315,10 @@ class VolumeMover:
         return chosen
 
     async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
-        """Move a slice, or return why not. The class that the store reports goes into `outcome`, for later passes."""
+        """Move a slice and return None, or return the reason why it was not moved.
+
+        The slice's actual class in the store is recorded in `outcome`, so that later passes know it.
+        """
         change = ClassChange(move.slice, move.size, move.target.name)
         recorded_class = plan.current_class(move.slice).name
         if slice_classes.change_of(self._txn, self.volume, move.slice) != change:

@@ -1,7 +1,7 @@
-"""Starts the recall of a file or a tree, and measures its progress. The mover does the work.
+"""Starts the recall of a file or a tree to the default storage class, and measures its progress. mover.py does the work.
 
-The state may not know that a slice is archived (core/lifecycle/slice_classes.py). So the first request of a command has every
-slice checked in the store. Later requests mostly just measure the progress.
+The state may not know that a slice is archived (core/lifecycle/slice_classes.py). So a command's first request sets
+`check_all`, which checks every slice in the store. Later requests mostly just measure the progress.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class TreeRecall:
         self._subtree = subtree
         self._check_all = check_all
         self._reply: Final = admin_pb2.RecallFilesReply()
-        self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of an owner
+        self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of a chunk that refers to it
 
     async def run(self, top: Inode, turns: asyncio.Lock) -> admin_pb2.RecallFilesReply:
         """Start the recalls for the tree at `top`, and return their progress.
@@ -92,6 +92,7 @@ class TreeRecall:
                 length = sum(end - start for start, end in extents.used_ranges(value, slice_id))
                 change = slice_classes.change_of(self._txn, inode.volume, slice_id)
                 reply.bytes += length
+                # A change without a class name is a recall that is already in progress.
                 if change is not None and not change.name:
                     reply.waiting_bytes += length
                     if not self._check_all and (failure := self._mover.failure_of(slice_id)):

@@ -43,7 +43,7 @@ _ADVICE: Final = {
 
 
 class RefusalExamples:
-    """The first refused path for each directory and reason, up to a limit."""
+    """Examples of paths that a policy has refused to handle: the first for each directory and reason, up to a limit."""
 
     def __init__(self) -> None:
         self._paths: dict[tuple[int, Refusal], bytes] = {}

@@ -1,10 +1,10 @@
 """Runs a pass of each policy about once an hour.
 
-Policies run in *jobs*. All policies of a volume that move data form one job, because their files may share objects. Each other
-policy is a job of its own. Several jobs run at a time, so a large tree does not hold up the others.
+Policies run in *jobs*. All policies of a volume that move data to another storage class form one job, because their files may
+share objects. Every other policy is a job of its own. Several jobs run at a time, so a large tree does not hold up the others.
 
-A pass needs nothing from the last one, so the leader keeps its reports only in memory. A new leader takes the jobs in random
-order: if leaders change often, a fixed order would never reach the last ones.
+A pass does not depend on the previous pass, so the reports are kept only in memory. Jobs start in random order. With a fixed
+order and frequent leader changes, the last jobs would never run.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class PolicyRunner:
                 raise NotLeader(None)
 
     def last_pass(self, volume: int, directory: int) -> PassReport | None:
-        """The last pass of the directory's present policy."""
+        """Return the report of the directory's last pass, or None if there is none or the policy has changed since."""
         report = self.reports.get(volume, {}).get(directory)
         return report if report is not None and report.policy == self._policy_text(directory) else None
 
@@ -114,7 +114,10 @@ class PolicyRunner:
         }
 
     async def _start(self, job: _Job, directories: list[int], slots: asyncio.Semaphore) -> None:
-        """Wait for a slot, and start the job unless it is running. It keeps the slot even if its command is interrupted."""
+        """Wait for a slot, and start the job unless it is already running.
+
+        The job holds the slot until it ends, even if the command that requested it is interrupted.
+        """
         await slots.acquire()
         if self._has_ended or job in self._jobs:
             slots.release()
@@ -169,7 +172,8 @@ class PolicyRunner:
         findings = due.due(txn, top, policy, cutoffs, on_refusal=report.note_refusal, kept=report.kept)
         batch, work = list[DueEntry](), 0
         walk = findings if plan is None else plan.adding(findings, policy, report.moves)
-        # A pass cannot know its backlog, so it uses the number of entries removed so far as an estimate.
+        # The share of time for background work grows with the amount of remaining work. A pass cannot know that amount, so it
+        # uses the number of entries removed so far as an estimate.
         async for finding in self._share.paced(walk, lambda: report.removed):
             if finding is None:
                 continue
@@ -178,7 +182,8 @@ class PolicyRunner:
             if not finding.rule.removes:
                 report.due_to_move += 1
                 continue
-            # A directory starts a new batch, because the previous tree must first be charged to its owners' trash budgets.
+            # Start a new batch for each directory. Its check against the trash budgets of users and groups is correct only
+            # after the previously removed tree has been charged to them.
             if work >= BATCH_WORK or finding.entry.inode.is_dir:
                 await self._expirer.remove(policy, batch, report)
                 batch, work = [], 0

@@ -1,4 +1,7 @@
-"""Moves and recalls the objects of one slice. Each function may be interrupted and repeated, and raises FsError."""
+"""Moves the objects of one slice to another storage class, or recalls them from an archive class to the default class.
+
+Each function may be interrupted and repeated, and raises FsError.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class SliceObjects:
         return cls(objects.classes, block_bytes_of(volume.settings_json), StoreClasses.of(volume.settings_json).default.name)
 
     async def require_access(self) -> None:
-        """Check the store's keys and the ownership record."""
+        """Check that the credentials for the store work, and that its ownership record assigns the objects to this volume."""
         await self.store.unshared(())
 
     def blocks(self, change: ClassChange) -> list[Block]:
@@ -61,7 +64,11 @@ class SliceObjects:
             await self.store.change_class(block, change.name)
 
     async def recall(self, change: ClassChange) -> bool:
-        """Take the next steps of a recall, and return whether it is complete. A lost block does not stop the others."""
+        """Advance a recall: request a restore of each archived block, and move each readable block to the default class.
+
+        Returns whether the recall is complete. A lost block raises ENODATA, but only after the other blocks have been
+        processed.
+        """
         blocks, lost, is_complete = self.blocks(change), list[FsError](), True
         with _noting_loss(lost):
             if len(blocks) > 1 and (await self.store.state_of(blocks[-1])).availability is Availability.RESTORING:

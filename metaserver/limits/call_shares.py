@@ -1,8 +1,11 @@
-"""How callers share the admin port's connections, calls and buffers.
+"""Limits each caller's share of the admin port's connections, calls and buffers.
 
-An identity's tokens are counted separately from its certificate, or an administrator's token could lock the administrator out.
-A single token may use half of the limit for all its identity's tokens. The tokens of all identities together may use NAMES
-times that limit.
+An identity's tokens are counted separately from its certificate. Otherwise an administrator's token could lock the
+administrator out. Given the limit per identity:
+
+- a single token may use half of the limit;
+- all tokens of one identity together may use the whole limit;
+- the tokens of all identities together may use NAMES times the limit.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""How the tokens of one identity share its limits: first among their directories, then among their labels.
+"""Divides an identity's limits among its tokens: first by the tokens' directories, then by their labels.
 
-The Kubernetes driver labels a token with its node, so the label alone does not tell claims apart, and a claim must not gain by
-being mounted on many nodes. A renewed token has the same owner. No rule here raises a limit of the identity.
+The pair of directory and label is called the token's owner. It stays the same when the token is renewed.
+
+Directories come first because the Kubernetes driver labels each token with its Kubernetes node. So labels do not distinguish
+PersistentVolumeClaims, and a claim must not get a larger share by being mounted on many nodes. No rule here raises a limit of
+the identity.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ class FairQueue(Generic[_T]):
         self._places.setdefault(owner.place, OrderedDict()).setdefault(owner.label, OrderedDict())[item] = None
 
     def discard(self, owner: TokenOwner, item: _T) -> None:
-        """Remove an item if it is there. Either way, its owner has had a turn and goes to the end."""
+        """Remove an item if it is queued. Either way, this counts as the owner's turn, so the owner moves to the back."""
         if (labels := self._places.get(owner.place)) is None:
             return
         self._places.move_to_end(owner.place)

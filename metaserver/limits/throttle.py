@@ -19,7 +19,8 @@ from typing import Final
 from keelfs.protos.lease_times import LEASE_S
 
 _DRAIN: Final = 20.0  # seconds that it takes to drain one second from a bucket
-#: Above this many seconds of delay, a client loses the right to cache. A mount that dies or freezes once stays below.
+#: A client loses the right to cache when its bucket holds more than this many seconds of delay. A single crash or freeze of a
+#: mount does not reach this limit.
 DELAY_MAX_S: Final = LEASE_S + 1.0
 UNCACHED_S: Final = 60.0
 #: A client whose changes take longer than this in one entry is paced: its changes in flight may together take only CHANGES_S,
@@ -31,7 +32,7 @@ PACED_MAX_S: Final = 60.0
 #: Changes that are faster than this are not measured, because the size of an entry bounds their total cost.
 ORDINARY_S: Final = 150e-6
 #: The initial limit on a client's changes in flight. As in TCP's slow start, each result raises the limit by one, as long as
-#: the client keeps hitting it.
+#: the client keeps hitting the limit.
 CHANGES_FIRST: Final = 8
 
 
@@ -43,7 +44,7 @@ class Throttle:
     delay_until_s: float = -math.inf
     uncached_until_s: float = -math.inf
     paced_until_s: float = -math.inf
-    changes: int = 0  # in flight
+    changes: int = 0  # the number of changes in flight
     changes_max: float = math.inf
     paced_max: float = math.inf  # the ceiling for `changes_max`
     is_waiting: bool = False  # whether the client has hit `changes_max` since the last review

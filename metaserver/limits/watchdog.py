@@ -1,4 +1,4 @@
-"""Interrupts a request that has used STALL_S of CPU time in one step of the leader, before the other nodes elect a new one.
+"""Interrupts a request that blocks the leader's event loop for STALL_S of CPU time, before the stall causes an election.
 
 A timer on the process's CPU time sends SIGPROF. Its handler runs on the event loop's thread, and raises `Stalled` there if the
 same request is still running. A request is never blamed for a frozen or starved process, which uses no CPU time, nor for
@@ -38,7 +38,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.request: meta_pb2.Request | None = None
-        self._last_request: meta_pb2.Request | None = None  # at the last tick
+        self._last_request: meta_pb2.Request | None = None  # the request that was running at the last tick
         self._ticked_s = self._began_s = 0.0
         self._gc_total_s = 0.0  # counts only collections on the main thread
         self._gc_began_s: float | None = None  # None unless a collection is running

@@ -63,13 +63,13 @@ class Work:
     def __init__(self, txn: ReadTxn, earlier: Iterable[Work] = ()) -> None:
         self.units = 0.0
         self._txn = txn
-        self._acked: dict[int, int] = {}  # by session
-        self._depths = {0: 0}  # by directory
+        self._acked: dict[int, int] = {}  # session -> the `acked_seq` of its latest change
+        self._depths = {0: 0}  # directory inode -> depth
         self._deepest = 0
         self._moved = 0  # the most levels that renames add to a path
         self.levels = 0  # the greatest depth that a directory of these changes can have
         self._earlier_levels = -_LEVELS_FREE
-        self.added: dict[bytes, int] = {}  # extents, locks and names, by the prefix of their keys
+        self.added: dict[bytes, int] = {}  # key prefix -> how many extents, locks or names these changes may add
         self._all_added = [self.added]
         for work in earlier:
             self._earlier_levels += work.levels
@@ -79,8 +79,8 @@ class Work:
         """Add a change to the estimate. Returns the part of its work that `count_list_elements` does not cover."""
         op, known_directories = item.op, len(self._depths)
         shape = _SHAPES[type(op)]
-        # Applying an item deletes the results that it acknowledges. For a session's first item, machine.FORGET_MAX bounds that
-        # work.
+        # Applying an item deletes the stored results that it acknowledges. A session's first item is not charged for this,
+        # because machine.FORGET_MAX bounds the work.
         units: float = max(item.acked_seq - self._acked.get(item.session, item.acked_seq), 0) >> 4
         self._acked[item.session] = item.acked_seq
         try:
@@ -134,11 +134,13 @@ class Work:
             self._record_last_name_depth(shape, op)
         if not shape.has_steps:
             return len(parents)
-        if next(self._txn.scan(keys.BACKLOG), None) is not None:  # backlogs are rare, so this saves two reads for each step
+        # Backlogs are rare, so check first whether any exists. This saves two reads for each step.
+        if next(self._txn.scan(keys.BACKLOG), None) is not None:
             for step in op.steps:
                 if _SHAPES[type(step)].removes and len(self._depths) <= limit:
                     self._record_last_name_depth(_SHAPES[type(step)], step)
-        return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)  # new files share their walk
+        # CreateFile steps in the same directory share one walk.
+        return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)
 
     def _record_last_name_depth(self, shape: _Shape, op: Any) -> None:
         """Record the depth of the directory that keeps a hard-linked file's last name after a removal.
@@ -174,7 +176,8 @@ class Work:
         depth = max(self._depth(op.parent), self._depth(op.parent2))
         self._moved += depth
         units = 3 * max(depth - _LEVELS_FREE, 0) * _LEVEL
-        if op.flags == RENAME_RESTORE and not op.name.startswith(b"%d-" % op.parent2):  # not to its former directory
+        # Restored from the trash to a different directory.
+        if op.flags == RENAME_RESTORE and not op.name.startswith(b"%d-" % op.parent2):
             units += _BARRIERS
         for parent, name in ((op.parent, op.name), (op.parent2, op.name2)):
             entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
@@ -213,7 +216,7 @@ class Work:
         if op.append and (inode := footprint.find(self._txn, op.ino)) is not None:
             chunks = {inode.size // CHUNK_BYTES}
         count = self._pending_records(keys.chunks(op.ino), 2 * len(op.slices))
-        for chunk in islice(chunks, 128):  # a commit with more is refused
+        for chunk in islice(chunks, 128):  # the core refuses a commit with more chunks
             count += len(self._txn.get(keys.chunk(op.ino, chunk)) or b"") // RECORD_BYTES
         return count // (32 if op.append else 4)  # an append frees nothing
 

@@ -58,7 +58,7 @@ def location(request: Any, prefix: str = "") -> Location:
 
 
 def entry(request: Any, prefix: str = "") -> tuple[Location, bytes]:
-    """The directory and the name of an entry that a call adds or removes."""
+    """Parse the path of an entry that a call adds or removes. Returns the parent directory and the entry's name."""
     inode, names = location(request, prefix)
     if not names:
         raise FsError(errno.EINVAL, f"{prefix}path must end with the name to add or remove")
@@ -82,14 +82,15 @@ def ticket(request: Any, client: RemoteCaller) -> bytes:
     if not request.request_id:
         return b""
     request_id = _bounded("request_id", request.request_id.encode(), REQUEST_ID_BYTES_MAX, errno.EINVAL)
-    if client.limit is not None:  # tokens for different directories may have the same identity
-        request_id = client.limit.path + b"\0" + request_id  # no directory's path contains NUL
+    # Tokens for different directories may have the same identity, so include the directory to keep their request IDs apart.
+    if client.limit is not None:
+        request_id = client.limit.path + b"\0" + request_id  # NUL is a safe separator, since no path contains it
     request.DiscardUnknownFields()
     return receipts.ticket(request_id, request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True))
 
 
 def mode_and_umask(text: str, default: int) -> tuple[int, int]:
-    """The mode and umask for a new file. A umask applies only to the default mode."""
+    """Return the mode and umask for a new file: the octal mode in `text` with umask 0, or else `default` with umask 022."""
     return (_mode(text), 0) if text else (default, _DEFAULT_UMASK)
 
 

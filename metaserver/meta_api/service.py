@@ -1,4 +1,4 @@
-"""The calls of the service. Each validates its arguments first, and makes at most one change."""
+"""The handlers of the gRPC service `Meta`. Each validates its arguments first, and makes at most one change."""
 
 from __future__ import annotations
 
@@ -67,9 +67,10 @@ def _any_directory(call: Call, volume: str) -> bytes:
 
 
 async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
-    """Settle a failed attempt, and return or raise the outcome that all attempts of the change share.
+    """Record a failed attempt as the outcome of its change, unless the change has a receipt already.
 
-    This attempt may have failed only because an earlier one succeeded.
+    Returns or raises the stored outcome, which all attempts share. That may be a success, because this attempt may have failed
+    only because an earlier one succeeded.
     """
     settle = pb.Settle(ticket=ticket, errno=failure.errno, detail=failure.detail[: wire.DETAIL_CHARS_MAX])
     return Attr((await session.ask(pb.Request(settle=settle))).attr)
@@ -207,7 +208,10 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         return User(await self._session(call, request.volume, [location]), cred), location
 
     async def _change(self, request: Any, call: Call, change: pb.Request, **locations: Location) -> api.Attributes:
-        """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
+        """Execute a change as the calling user, and return the attributes of the affected file.
+
+        `locations` has the path for each inode field of `change`.
+        """
         cred = arguments.cred(request)
         change.ticket = arguments.ticket(request, call.caller)
         session = await self._session(call, request.volume, locations.values())
@@ -229,7 +233,7 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         return await self._sessions.get(call.caller, volume, grant.path)
 
     async def _place(self, call: Call, volume: str, ino: int) -> bytes | None:
-        """The directory of the grant under which a call uses an inode; None if no grant contains it."""
+        """Return the path of the caller's granted directory that contains an inode, or None if there is no such grant."""
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         await self._collect_journals(volume, call)  # a leaseholder may have created the inode, and not sent it yet

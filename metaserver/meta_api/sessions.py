@@ -1,7 +1,9 @@
-"""The sessions on which calls run. They enter SessionStreams as connections do (port/client_port.py), but have no socket.
+"""The sessions on which calls of the `Meta` service run.
 
-A session is stateless: it caches and holds nothing, and ends with its stream. It is never resumed and sends nothing twice. The
-calls that were under way then fail with EAGAIN, and their clients retry.
+They attach to SessionStreams as client connections do (port/client_port.py), but have no socket.
+
+These sessions are stateless: they cache and hold nothing, are never resumed, and never resend a request. When a session's
+stream ends, the session ends too. Its unfinished calls then fail with EAGAIN, and their clients retry.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ class CallSession:
         self._answers: dict[int, asyncio.Future[pb.Response]] = {}  # unanswered requests, by ID
         self._seqs: dict[int, int] = {}  # request ID -> seq of each unanswered change, in ascending order
         self._is_receive_due = False
-        self._was_used = True  # since the last tick
+        self._was_used = True  # whether a call has used the session since the last tick
         self._tick_s = min(IDLE_S, _ttl_s(stream) / 3)
         self._timer = self._loop.call_later(self._tick_s, self._tick)
         stream.wake = self._wake
@@ -136,7 +138,7 @@ class _Key(NamedTuple):
 
 
 class CallSessions:
-    """The pool of sessions. The limits on the sessions of a grant, a name and a server bound its size."""
+    """The pool of open sessions. The limits on sessions per grant, per identity and per server bound its size."""
 
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
@@ -176,7 +178,7 @@ class CallSessions:
 
 
 def _ttl_s(stream: Stream) -> float:
-    """Take the first frames of a new stream, and return the time after which its session would expire."""
+    """Consume the first frames of a new stream, and return the session's time to live in seconds."""
     return pb.ServerFrame.FromString(b"".join(stream.gather())).attached.ttl_ms / 1000
 
 

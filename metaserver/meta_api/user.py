@@ -1,4 +1,4 @@
-"""Does for a call what the kernel does for a program on a mount: it resolves paths, and sends requests as one user.
+"""Resolves paths and sends requests as one POSIX user, for calls of the `Meta` service. On a mount, the kernel does this.
 
 The server checks that user's permissions. This module enforces only the two rules that mounts leave to the kernel: hard links
 are protected, and only root sees the names of trusted attributes.
@@ -23,7 +23,8 @@ from keelfs.metaserver.meta_api.replies import is_junction
 from keelfs.metaserver.meta_api.sessions import CallSession
 from keelfs.protos import meta_pb2 as pb
 
-#: The errno of a path that leads into another volume. Clients get EXDEV, which has other causes too.
+#: The internal errno for a path that crosses a junction. Clients get EXDEV, but that errno has other causes too, so it could
+#: not identify this case.
 AT_JUNCTION: Final = errno.EMULTIHOP
 
 
@@ -34,7 +35,8 @@ class User:
         grant = session.grant
         self._session = session
         self._cred = cred or (pb.Cred(uid=grant.users[0], gid=grant.groups[0]) if grant.users else pb.Cred(uid=0, gid=0))
-        apply_grant(grant, self._cred)  # the guard does this only for changes
+        # The guard applies the grant only to the credentials of changes, and reads need it too.
+        apply_grant(grant, self._cred)
 
     async def stat(self, location: Location) -> Attr:
         """The attributes of a file, which may be a junction."""
@@ -116,7 +118,7 @@ class User:
         return attr
 
     async def _enter(self, attr: Attr | None) -> int:
-        """The inode number for a step of `_walk`. Refuses a junction."""
+        """Return the inode number in `attr`, or the session's root for None. Raises AT_JUNCTION for a junction."""
         if attr is None:
             return self._session.root
         if is_junction(attr):

@@ -1,11 +1,13 @@
 """The leader of a mirror follows its source: it reads the source's changelog and writes the records to this cluster's own log.
 
-The position is kept only in the state (core/cluster/mirror.py). After a failure on either side, following resumes from there,
-and records that end up in the log twice are skipped. Two entries are in flight at a time; further records wait in the stream.
-The record that fences the source is never applied: a mirror that reaches it has everything.
+The position in the source's changelog is kept only in the state (core/cluster/mirror.py). After a failure on either side,
+following resumes from there, and records that end up in the log twice are skipped. Two entries are in flight at a time; further
+records wait in the stream.
 
-If records come through an intermediate mirror (chained_feed.py), this mirror falls back to the source when the intermediate one
-is unreachable, is not following, or has reached the fence.
+The record that fences the source is never applied. A mirror that reaches this record has all of the source's changes.
+
+Records may come through an intermediate mirror (chained_feed.py). If the intermediate mirror is unreachable, is not following,
+or has reached the fence, this mirror falls back to the source.
 """
 
 from __future__ import annotations
@@ -95,19 +97,23 @@ class Follower:
         self.has_other_history = False
         self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
         self.replaced: Fence | None = None  # set on reaching the source's fence; all earlier records are applied
-        self.proposing = asyncio.Lock()  # while it is held, the state does not change
+        # Held while records are proposed. Other tasks take this lock to keep the mirrored state from changing.
+        self.proposing = asyncio.Lock()
 
     def prefer(self, address: str) -> None:
-        """Follow the source's leader at `address`: it has each record first, and a client here is waiting for them."""
+        """Switch to the source's leader at `address`.
+
+        The leader has each record before its followers do, which shortens the wait of mounts that forward changes from here.
+        """
         self._leader = address
 
     def behind_ns(self, position: mirror.Mirror) -> int:
-        """How much older the state here is than the source's latest status."""
+        """Return how far this mirror's state lags behind the source's latest status, in nanoseconds."""
         return max(self.source_report.now_ns - position.now_ns, 0) if self.source_report.index > position.index else 0
 
     @property
     def silent_s(self) -> float:
-        """The time since the source was last known to be reached; at most since this leadership began."""
+        """The seconds since the last known contact with the source, or since this leadership began if there was none."""
         return self._clock() - self._followed_s
 
     async def run(self) -> None:
@@ -146,8 +152,10 @@ class Follower:
             await asyncio.sleep(wait_s)
 
     async def _follow_successor(self, fence: Fence | succession.Handover) -> float:
-        """Follow the cluster that replaced the source, or become that cluster in a switchover. Success ends this leadership;
-        otherwise returns the seconds until the next attempt."""
+        """Follow the cluster that has replaced the source. If a switchover names this mirror as the successor, promote it.
+
+        Success ends this leadership. Otherwise, returns the seconds to wait before the next attempt.
+        """
         try:
             if fence.cluster != self._resources.cluster_id():
                 await new_source.switch_source(self._resources, self.proposing, fence.source)

@@ -1,4 +1,4 @@
-"""A forwarded session: a mount at a mirror, and its stream at the source.
+"""Serves a mount that is connected to a mirror, by forwarding its session to the source.
 
 Reads of files are answered from the mirror's state. Everything else belongs to the source: changes, locks, quota reservations,
 open files. It is forwarded unchanged on a separate stream, under the client's own session.
@@ -9,8 +9,8 @@ open files. It is forwarded unchanged on a separate stream, under the client's o
 Rules
  - The session belongs to the source. So a change happens once, whatever fails in between, and the session continues after a
    promotion.
- - An answer reaches the client once the state here includes what it reports. So a mount sees its own changes and never goes
-   back in time.
+ - An answer from the source is held back until the mirror's state includes what the answer reports. So a mount sees its own
+   changes, and never sees an older state afterwards.
  - Nothing is kept here that the client could not send again. When the source is lost, the client's stream ends. On the next
    one, the client reports its open files and repeats unanswered requests.
  - While the source cannot be reached, mounts can read, and their changes wait.
@@ -43,7 +43,8 @@ from keelfs.protos.meta_pb2 import End
 from keelfs.protos.session_limits import HELD_MAX
 from keelfs.raft.errors import ReplicationError
 
-#: The requests that the mirror answers itself. An `open` is also sent to the source, which must not reap the file.
+#: The requests that the mirror answers itself. An `open` is also sent to the source, so that the source does not free the file
+#: while it is open.
 LOCAL_KINDS: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
 _OPENING: Final = requests_that(Does.OPEN)
 #: Notifications of the source that this node cannot generate itself.
@@ -63,7 +64,7 @@ BACK: Final = Ending(End.UNAVAILABLE, "source-back", "the source can be reached 
 
 
 class SourceAway(ReplicationError):
-    """The source cannot be reached, and only it could answer."""
+    """A request needs an answer from the source, which is unreachable."""
 
     def __init__(self) -> None:
         super().__init__("the source of this mirror does not answer")
@@ -91,7 +92,7 @@ class ForwardedSession:
     ) -> None:
         self.session: Final = session
         self.barrier: Final = self if strong else None
-        self._settings_json = settings_json  # of the volume at the source
+        self._settings_json = settings_json  # the volume's settings at the source
         self._cluster = cluster  # the ID that the source reported
         self._ttl_s = ttl_s
         self._limited = limited
@@ -121,8 +122,8 @@ class ForwardedSession:
         return bool(self._held)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
-        # Use the source's encoding. The mount's slice numbers come from the source, and this mirror may not have their data key
-        # yet.
+        # Use the source's encoding settings. The mount gets its slice numbers from the source, and this mirror may not have
+        # received the data key for those slices yet.
         attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
         attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited
         attached.source_cluster = self._cluster
@@ -154,7 +155,8 @@ class ForwardedSession:
 
     def forward(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         local_requests, forwarded_count = [], 0
-        # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
+        # If the local guard refuses a read, forward it. The read may concern a removed file that the session still has open,
+        # and only the source knows those files.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
         source_frame = meta_pb2.ClientFrame(
             acked_seq=frame.acked_seq, released=self._holds.release(frame.released), detach=frame.detach
@@ -225,8 +227,8 @@ class ForwardedSession:
         released = [ino for response in frame.responses for ino in self._holds.on_response(response)]
         for start in range(0, len(released), wire.RELEASED_MAX):
             self._send(meta_pb2.ClientFrame(released=released[start : start + wire.RELEASED_MAX]))
-        # Hold the frame until this mirror has applied its index. Otherwise the mount's next read, which is answered here, could
-        # miss its own change.
+        # Hold the frame until this mirror has applied the source's entries up to `frame.index`. Otherwise the mount's next
+        # read, which is answered here, could miss the mount's own change.
         self._held.append((frame.index, frame))
         self._held_bytes += frame.ByteSize()
         self.release()
@@ -295,8 +297,10 @@ class ForwardedSession:
 
 
 def ending_of(ended: Disconnected) -> Ending:
-    """Convert the source's ending of a stream to the one for the client. Temporary failures are reported as the mirror's
-    own."""
+    """Return the ending to send to the client after its stream at the source has ended.
+
+    A temporary failure becomes AWAY, so that the client resumes its session at this mirror.
+    """
     end = ended.end
     if end is None or end.code == End.UNAVAILABLE:
         return AWAY._replace(detail=f"{AWAY.detail} ({ended})")

@@ -36,7 +36,9 @@ from keelfs.protos.meta_pb2 import End
 
 _log = get_logger(__name__)
 
-_ATTACH_S: Final = 3.0  # an election at the source takes a second; clients wait for 5
+# The timeout for attaching at the source. It is longer than an election there (1 s), and shorter than the client's own timeout
+# (5 s).
+_ATTACH_S: Final = 3.0
 _RETRY_S: Final = 0.2
 _CHECK_INTERVAL_S: Final = 1.0
 _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to its source with renewed certificates")
@@ -45,8 +47,8 @@ _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to 
 class ForwardedSessions:
     """Implements Forwarding for one leadership at a mirror. `run` lasts until cancelled; then call `close`.
 
-    Mounts' changes go to the source itself. If records come through another mirror, contact with that mirror says nothing
-    about the source, and the follower must not switch to the source's leader.
+    Mounts' changes always go directly to the source, even if the records come through an intermediate mirror. In that case,
+    arriving records do not show that the source is reachable, and the Follower must not be switched to the source's leader.
     """
 
     def __init__(
@@ -113,7 +115,9 @@ class ForwardedSessions:
         forwarded.leave()
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Release answers that waited for this state, after all observers have seen the entry."""
+        """Schedule the delivery of answers that were held back for this entry. It runs after all observers have
+        seen the entry.
+        """
         if not self._is_release_due and any(forwarded.holds_back for forwarded in self._forwarded_sessions):
             self._is_release_due = True
             asyncio.get_running_loop().call_soon(self._release)
@@ -124,7 +128,7 @@ class ForwardedSessions:
             forwarded.release()
 
     async def run(self) -> None:
-        """Monitor the source. When it is reachable again, make the clients that attached without it attach again."""
+        """Monitor the source. When it is reachable again, force the clients that attached during the outage to reattach."""
         while True:
             await asyncio.sleep(_CHECK_INTERVAL_S)
             self._check_certificates()

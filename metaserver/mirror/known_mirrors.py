@@ -1,13 +1,13 @@
 """Tracks this cluster's mirrors at its leader: the progress of each, and which deleted data must be kept for it.
 
-Each mirror reports once a second up to which index it has everything. The reports are kept in memory. They are written to the
-state (core/cluster/positions.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was
-logged meanwhile. So a mirror adds almost nothing to the log. A new leader may start from positions that are NOTE_S old, and
-then keeps slightly more data.
+Each mirror reports its position once a second: the index up to which it has everything. The leader keeps the reports in memory.
+It logs a position (core/cluster/positions.py) when a mirror is new or its `Holdings` change, and otherwise every NOTE_S if
+anything else was logged meanwhile. So a mirror adds almost nothing to the log. A new leader may start from positions that are
+NOTE_S old, and then keeps slightly more data.
 
 Objects that the slowest mirror may still need are not assigned for deletion. When a mirror lags by more than the retention
-time, whether or not it still reports, its retention lapses until it has caught up. No retention lapses at the start of a
-leadership, so that mirrors have time to report after an outage of the source.
+time, whether or not it still reports, its retention *lapses*: no data is kept for it until it has caught up. No retention
+lapses at the start of a leadership, so that mirrors have time to report after an outage of the source.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class Mirrors:
         self._began_s = self._clock()
         self._complete_s: dict[str, float] = {}  # when a mirror last reported that it has everything
         self._changes = 0  # entries in this leadership, not counting NoteMirror
-        # For each mirror, the time of its last logged position and `_changes` at that time, or -1 if the mirror was behind.
+        # Mirror -> (when its position was last logged, the value of `_changes` then). The second element is -1 if the mirror
+        # was behind.
         self._noted: dict[str, tuple[float, int]] = {}
         self._late_since: dict[str, float] = {}
         self._lapsed: set[str] = set()
@@ -108,7 +109,8 @@ class Mirrors:
         """
         positions.check(cluster, source, node, held)
         complete = index >= self._last_record()
-        # Several entries may have the same timestamp, and the mirror may have only the first of them.
+        # Subtract 1 ns unless the mirror is up to date. Several entries may have the same timestamp, and the mirror may have
+        # only the first of them.
         caught_up_ns = machine.last_time(self._txn) if complete else now_ns - 1
         # The index can go backwards, because during its first data copy a mirror reports only the progress of its metadata.
         if cluster in self._last_reports and index < self._last_reports[cluster].index:
@@ -195,7 +197,10 @@ class Mirrors:
 
 
 def statuses_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
-    """Yield the status of each mirror from the state alone, for a follower. `newest` is the index of its newest record."""
+    """Yield the status of each mirror from the state alone, on a node that is not the leader and so gets no reports.
+
+    `newest` is the index of this node's newest changelog record.
+    """
     return (_to_message(txn, _progress_from_state(position), newest) for position in positions.all_positions(txn))
 
 
@@ -226,7 +231,7 @@ def _to_message(txn: ReadTxn, progress: MirrorProgress, newest: int) -> changelo
 
 
 def _lacks(txn: ReadTxn, progress: MirrorProgress) -> Iterator[tuple[str, str]]:
-    """Yield (volume name, description) for each copied volume of which the mirror lacks more than the latest changes."""
+    """Yield (volume name, description) for each volume whose copy at the mirror is incomplete, apart from normal lag."""
     covers, incomplete = set(progress.holdings.covers), set(progress.holdings.incomplete)
     arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > progress.caught_up_ns} if covers else set()
     for volume in reads.volumes(txn) if covers else ():

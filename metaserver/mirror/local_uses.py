@@ -1,4 +1,7 @@
-"""Forwards the file reads of a mirror's local sessions to the source's use map, as part of the progress reports."""
+"""Reports to the source which files a mirror's local sessions have read, so that the source can update its use map.
+
+The inodes are sent as part of the mirror's progress reports.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class LocalUses:
             request.used.extend(islice(inodes, READS_MAX))
 
     def mark_recorded(self, request: changelog_pb2.ReportRequest) -> None:
-        """Forget the reads of a report that the source has recorded."""
+        """Forget the reads in `request`, after the source has recorded them."""
         if (inodes := self._waiting.get(request.used_volume)) is not None:
             inodes.discard_all(request.used)
             if not inodes:

@@ -1,11 +1,12 @@
 """Tracks the copying of file data to a mirror's own store: which slices are new, and how far the copy has progressed.
 
 A separate process copies the data (keelfs/admin/stores/mirror_copying.py). It is started here, and stops with the leadership.
-It first lists all slices in use, and then polls for new ones, which are kept in memory up to a limit. It must list everything
-again if it polls too late, if the leader has changed, or if a directory is moved into a copied tree.
+The process begins with a full listing of the slices in use. Then it polls this module for new slices, which are kept in memory
+up to a limit. It needs another full listing if it polls too late, if the leader has changed, or if a directory is moved into a
+copied tree.
 
-The progress of the copying is in the log (core/cluster/mirror.py), so that the next leader and the source know it. Pending data
-is only reported, not logged.
+The progress of the copying is logged (core/cluster/mirror.py), so that the next leader and the source know it. The amount of
+data that remains to be copied is only reported, not logged.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ ANSWER_MAX: Final = 50_000
 STALLED_S: Final = 60.0
 #: Moving a file with more slices than this into a copied tree forces a full listing.
 _FILE_SLICES_MAX: Final = 10_000
-#: A pack is not recorded again while it is among this many of the newest slices.
+#: A pack is not recorded again if it is among the last _RECENT recorded slices.
 _RECENT: Final = 64
 _CHECK_INTERVAL_S: Final = 1.0
 _RESTART_DELAY_S: Final = 2.0
@@ -72,7 +73,8 @@ class Copying:
         self._replicator = replicator
         self._config = config
         self._arrivals: deque[Arrival] = deque()
-        # Positions start at the current time, so that positions from another leadership are out of range.
+        # The position of the next arrival. Numbering starts at the current time, so that a position from another leadership is
+        # out of range and forces a full listing.
         self._next = now_ns
         self._last_report = changelog_pb2.CopyReport(trouble=STARTING)
         self._started_s = time.monotonic()
@@ -83,12 +85,13 @@ class Copying:
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Record the new slices of the source's entries that were just applied.
 
-        A file is selected by its current location, and by its location in snapshots that these entries created. Older snapshots
-        cannot contain the new data.
+        Whether a file is copied depends on its current location, and on its location in snapshots that these entries created.
+        Older snapshots cannot contain the new data.
         """
         position = mirror.find(self._txn)
         if position is None or position.store is None:
             return
+        # The result of a CreateSnapshot has the new snapshot's ID in `first`.
         created = [outcome.first for item, outcome in zip(items, results, strict=True) if type(item.op) is ops.CreateSnapshot]
         selection = Chosen(self._txn, position.store.only, min(filter(None, created), default=None))
         for item, result in zip(items, results, strict=True):
@@ -104,8 +107,8 @@ class Copying:
             elif isinstance(op, ops.Repack):
                 self._record_compaction(selection, [ino for ino, _ in op.chunks], op.slice, op.size)
             elif isinstance(op, ops.FinishLoad | ops.Repair) or (isinstance(op, ops.SetVolume) and op.moves_data):
-                # Force a full listing. A volume is not copied until it is loaded, and after a move its data comes from another
-                # store.
+                # Force a full listing. A volume is not copied while it is being loaded, and after a change of its store, its
+                # data comes from the new store.
                 self._force_full_listing()
             elif isinstance(op, ops.ReceiveVolume) and result.first:  # the volume has arrived from another Raft group
                 self._force_full_listing()
@@ -114,7 +117,11 @@ class Copying:
                     self._record_moved_inode(selection, ino)
 
     def _record_commit(self, selection: Chosen, ino: int, slices: Sequence[ops.NewSlice], volume: int) -> None:
-        """Record the slices of a commit. This includes an existing pack, whose other files may not be selected for copying."""
+        """Record the slices of a commit.
+
+        This includes a pack that existed before: it may not have been copied, if none of its other files is selected for
+        copying.
+        """
         if (inode := footprint.find(self._txn, ino)) is not None and not selection.has(inode):
             return
         uploaded = {new_slice.slice: new_slice for new_slice in slices if new_slice.slice and not new_slice.data}
@@ -283,7 +290,10 @@ class Copying:
 
 
 def _moved_inodes(selection: Chosen, op: ops.Op, result: Result) -> list[int]:
-    """Return the existing inodes that an operation has moved or given new contents, except from a copied directory."""
+    """Return the existing inodes that an operation has moved or given new contents.
+
+    Inodes that came from a directory that is selected for copying are omitted.
+    """
     moved: list[tuple[Inode | None, int]] = []
     if isinstance(op, ops.Rename):
         moved = [(result.inode, op.parent)]

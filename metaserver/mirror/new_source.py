@@ -1,8 +1,8 @@
-"""Lets a mirror follow its source to new addresses, or follow the cluster that has replaced its source.
+"""Lets a mirror follow its source to new addresses, or follow the new owner: a promoted mirror that replaced the source.
 
-The new owner's changelog holds the source's records that it applied while it was a mirror, followed by its promotion. A mirror
-that is behind fetches the missing records from there and applies the promotion as well. It then has the state that the new
-owner had at that point. A mirror with records that the new owner never had cannot follow it: it is refused and stays unchanged.
+The new owner's changelog holds the old source's records, which it applied as a mirror, followed by its promotion. A mirror that
+is behind fetches the missing records from there and applies the promotion as well. Its state then equals the new owner's state
+at the promotion. If a mirror has records that the new owner never had, the switch is refused, and the mirror stays unchanged.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]
 async def _find_start(stub: Any, index: int, promoted: int) -> int:
     """Find where to start reading the new owner's changelog, by binary search.
 
-    Returns an index of the new owner. The old source's records beyond `index` all come after it.
+    Returns an index in that changelog. Reading from there on yields every record of the old source after `index`.
     """
     first: int = (await stub.Stat(changelog_pb2.StatRequest())).first
     low, high = max(first - 1, 0), promoted - 1

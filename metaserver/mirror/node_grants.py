@@ -28,7 +28,10 @@ async def add_own(resources: ServerResources, writes: Writes) -> None:
 
 
 def may_be_promoted(policy: Policy, position: MirrorPosition) -> bool:
-    """Whether the source trusts this mirror's claim to have been promoted. Always true without TLS, where no node is named."""
+    """Whether the source would trust this mirror's report that it has been promoted.
+
+    Always true without TLS, because the position then names no node whose grants could be checked.
+    """
     return not position.node or _allow_writing_mirror(policy.grants_of_name(position.node))
 
 
@@ -45,7 +48,7 @@ def _allow_writing_mirror(node_grants: Iterable[Grant]) -> bool:
 
 
 def require_may_report(resources: ServerResources, cluster: str, node: str) -> None:
-    """Raise Denied if a read-only mirror would replace the position of one that may be promoted."""
+    """Raise Denied if a node without a read-write grant would overwrite the position of a mirror that may be promoted."""
 
     def has_writing_role(name: str, *roles: Role) -> bool:
         return any(grant.role in roles and grant.mode is Mode.READ_WRITE for grant in resources.policy.grants_of_name(name))

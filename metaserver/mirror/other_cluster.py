@@ -1,7 +1,7 @@
-"""Calls to another cluster: from a mirror to its source, and from a new owner to the cluster that it replaced.
+"""Calls to another cluster: from a mirror to its source, and from a promoted mirror to the cluster that it replaced.
 
-Its leader answers; other nodes refer to the leader, or relay the call if the leader cannot be reached. Calls are made one at a
-time, so a cluster that does not answer blocks only the calling task.
+The other cluster's leader answers the calls. Its followers redirect to the leader, or relay a call if the caller cannot reach
+the leader. Calls are made one at a time, so a cluster that does not answer blocks only the calling task.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ _BATCH_BYTES_MAX: Final = 96 << 20
 _HOPS_MAX: Final = 3
 _FOLLOWERS_MAX: Final = 4
 _NODE_S: Final = 2.0
-_DIRECT_S: Final = 0.3  # the leader's head start over its followers; a whole attach may have only a second
+# How long to try only the leader before also trying its followers. It is short, because the timeout of a whole attach may be as
+# low as a second.
+_DIRECT_S: Final = 0.3
 #: Maps substrings of gRPC's error text to the reason why a node is unreachable. The first match wins.
 _UNREACHED: Final = {
     "Connection refused": "no server listens there",
@@ -107,7 +109,10 @@ def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tupl
 
 async def _connect(leader: str, followers: Sequence[str], tls: ssl.SSLContext | None) -> tuple[ClientStream, bool]:
     """Connect to the client port that answers first. Returns the stream, and whether it leads directly to the leader.
-    The attempt at the leader continues after its head start: the link may only be slow, and the followers unreachable."""
+
+    The followers are tried after _DIRECT_S. The attempt to reach the leader continues meanwhile, because the network may only
+    be slow, and the followers may be unreachable.
+    """
 
     async def connect(address: str) -> ClientStream:
         return await ClientStream.connect(*split_address("source", address), tls)
@@ -147,7 +152,8 @@ class OtherCluster:
         self._tls = tls
         self._relays_until_s = 0.0
         self._channels: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
-        self._replaced: list[grpc.aio.Channel] = []  # made with older certificates; calls may be running
+        # Channels with outdated certificates. They stay open, because calls may still be running on them.
+        self._replaced: list[grpc.aio.Channel] = []
 
     def credentials(self) -> PemBytes | None:
         """Return the credentials for new connections. The same object is returned until they are renewed."""
@@ -203,8 +209,10 @@ class OtherCluster:
             raise CallFailed(error) from error
 
     async def attach(self, node: str, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached]:
-        """Attach a session at the client port of the leader that `node` names, or else through a tunnel at a follower.
-        Raises CallFailed, Disconnected, TimeoutError."""
+        """Ask `node` for the leader, and attach a session there. If the leader is unreachable, use a follower's tunnel.
+
+        Raises CallFailed, Disconnected, TimeoutError.
+        """
         admin = admin_pb2_grpc.AdminStub(self._channel_to(node))
         try:
             members = await admin.Members(admin_pb2.MembersRequest(), timeout=_NODE_S)

@@ -1,11 +1,12 @@
 """Reports a mirror's progress to its source once a second, so that the source keeps the data that the mirror still needs.
 
-Reports go to the source directly, even if the records come through another mirror, which may be further along or gone. If only
-that mirror can be reached, it forwards them.
+Reports go directly to the source, even if the records come through an intermediate mirror, because that mirror may be ahead of
+this one or may be lost. If only the intermediate mirror is reachable, it forwards the reports.
 
 A mirror whose history has diverged, as after a restore of its source, sends no reports: its index would be misleading.
 
-The answer lists the source's nodes. The mirror records a changed list, so it still finds its source after all are replaced.
+The reply lists the source's nodes. The mirror stores this list when it changes, so that it still finds the source after all of
+the original nodes have been replaced.
 """
 
 from __future__ import annotations
@@ -58,8 +59,7 @@ class Reports:
                 await self._intermediate.aclose()
 
     async def forward_report(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
-        """Forward the report of another mirror that follows through this one. Raises AdminError when the source does not accept
-        it."""
+        """Forward the report of a mirror that gets its records through this one. Raises AdminError if the source refuses it."""
         if request.source_cluster != self._cluster:
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror itself: follow its source")
         direct = changelog_pb2.ReportRequest()

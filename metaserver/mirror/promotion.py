@@ -2,9 +2,10 @@
 
 - Before a source with mirrors begins to serve, it asks them whether one has been promoted. So a source that was down is fenced
   before it accepts a write, if any mirror can be reached. It does not wait for unreachable ones.
-- The new owner keeps notifying the old one until it answers, however long that takes (`Predecessor`). It also tells the other
-  mirrors to follow it (`Siblings`).
-- The fence is an entry of its own that bypasses the write queue. Everything acknowledged precedes it, and mirrors stop there.
+- The promoted mirror, called the new owner, keeps notifying the old source until it gets an answer, however long that takes
+  (`Predecessor`). The new owner also asks the other mirrors to follow it (`Siblings`).
+- The fence is logged as a separate entry, bypassing the write queue. Every acknowledged change precedes the fence, and mirrors
+  stop when they reach it.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ _REFUSED_S: Final = 60.0
 
 
 async def successor(resources: ServerResources) -> Any:
-    """Ask the mirrors whether one has replaced this cluster. Returns its StandingReply, or None if none says so in time."""
+    """Ask the mirrors whether one has replaced this cluster. Returns that mirror's StandingReply, or None if none confirms in
+    time.
+    """
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
     others = [OtherCluster(position.source, resources.config.tls) for position in trusted]
@@ -79,8 +82,10 @@ async def log_alone(resources: ServerResources, op: ops.Op, now_ns: int, by: str
 
 
 async def fence(resources: ServerResources, owner: Any) -> Result:
-    """Make this cluster refuse writes permanently, because `owner` (a StandingReply) owns its data. Raises FsError,
-    ReplicationError."""
+    """Make this cluster refuse writes permanently, because the promoted mirror `owner` (a StandingReply) has replaced it.
+
+    Raises FsError, ReplicationError.
+    """
     # Check before logging, because mirrors stop at a fence even if it was refused.
     succession.require_newer(resources.store, owner.epoch)
     op = ops.Fence(owner.epoch, owner.cluster, owner.admins, owner.index, owner.digest, owner.clients)
@@ -139,7 +144,7 @@ class Siblings:
             async with aclosing(OtherCluster(source, self._resources.config.tls)) as other:
                 await other.call("Follow", request, _SWITCH_TIMEOUT_S)
         except CallFailed as error:
-            if not error.reason or error.errno == errno.EAGAIN:  # it was not reached, or cannot answer yet
+            if not error.reason or error.errno == errno.EAGAIN:  # retry later: the mirror is unreachable or not ready
                 return
             _log.warning("a mirror cannot follow this cluster", mirror=cluster, at=source, reason=str(error))
         self._notified.add(cluster)
@@ -168,7 +173,8 @@ class Predecessor:
                     # A cluster that is a mirror needs no fence: it was never promoted, or follows another cluster by now.
                     if error.reason != "is-mirror":
                         self._report_error(str(error))
-                        # In a switchover, the former source may have taken its data back while this cluster was taking over.
+                        # In a switchover, the former source may have been promoted again while this cluster was taking over.
+                        # Then it is this cluster that must be fenced.
                         if handover.former_store and error.reason:
                             with suppress(ReplicationError):
                                 await fence_if_replaced(self._resources)

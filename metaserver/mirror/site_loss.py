@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
 #: Advice when the source no longer has the next records.
 REBUILD_ADVICE: Final = "rebuild this mirror with: keelfs mirror create --replace"
-#: The status that stands in for an error message during a mirror's first minute.
+#: Reported in place of an error message until the copying process first reports, for up to a minute.
 STARTING: Final = "the copying process has not reported yet"
 
 
@@ -27,8 +27,8 @@ class MirrorCoverage(NamedTuple):
     """A mirror with its own copy of a volume.
 
     The mirror lacks at most the last `lacks_s` seconds of changes to metadata and data. This bound is for the whole Raft group.
-    It is None if older data is missing too, as `mirror.lacks` describes. If `mirror.in_part` is set, the mirror cannot be
-    promoted, and the volume can be recovered from it only with a dump.
+    `lacks_s` is None if older data is missing too; `mirror.lacks` then has the details. If `mirror.in_part` is set, the mirror
+    cannot be promoted, and the volume can be recovered from it only with a dump.
     """
 
     mirror: changelog_pb2.KnownMirror
@@ -38,7 +38,7 @@ class MirrorCoverage(NamedTuple):
 def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
     """Return the mirror's lag in seconds, or the time since its last report if that is longer.
 
-    A mirror that was up to date at its last report may have been lost since.
+    The time since the report counts, because a mirror that was up to date then may have been lost since.
     """
     return max(mirror.lag_ms, mirror.silent_ms) / 1000
 

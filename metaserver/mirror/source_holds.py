@@ -1,7 +1,8 @@
-"""Keeps a release from overtaking its open on the way to the source.
+"""Delays a mirror's release of an open file until the source has answered the open.
 
-A client may release an inode only while no request that could open it is unanswered (docs/internals/client-protocol.md). A
-mirror answers an open before the source does, so it has to follow that rule itself. Otherwise the file would stay open there.
+A client may release an inode only after all requests that could open it have been answered (docs/internals/client-protocol.md).
+A mirror answers an open before the source does, so the mirror must follow that rule toward the source. Otherwise the release
+could overtake the open, and the file would stay open at the source.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ class SourceHolds:
         self._counts: dict[int, int] = {}  # inode -> its unanswered opens
         self._by_name: set[int] = set()  # IDs of unanswered requests that may open any inode
         self._last_open = 0
-        self._waiting: dict[int, int] = {}  # released inode with unanswered opens -> the last open before its release
+        # The releases that wait for unanswered opens: inode -> request ID of the last open that was sent before the release.
+        self._waiting: dict[int, int] = {}
         self._ready: set[int] = set()  # released inodes that wait only for the requests in `_by_name`
 
     def __len__(self) -> int:

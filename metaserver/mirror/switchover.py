@@ -4,8 +4,9 @@
     2. The mirror reaches that record, and logs an EndMirror. It owns the data now.
     3. The former source logs that promotion in a TurnMirror. It is a mirror now, and its mounts resume their sessions.
 
-Only the first needs a command. Whichever nodes lead take the other two steps (follower.py), so a command that is killed leaves
-no cluster paused. keelfs/admin/mirror/switchover.py then completes the stores and the backups.
+Only the first step needs a command. The leaders of the two clusters take the other steps by themselves (follower.py), so
+killing the command leaves no cluster paused. Afterwards, keelfs/admin/mirror/switchover.py completes the switch of the stores
+and the backups.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
     positions.check(successor.cluster, successor.source, holdings=positions.Holdings(request.site))
     if not may_be_promoted(resources.policy, successor):
         raise FsError(errno.EPERM, f"the mirror's {successor.node} needs a read-write grant of the role mirror")
-    for node in unable_to_follow(resources):  # a node without any grant gets one at the mirror's next report
+    # The error is EAGAIN, because a node without any grant gets one at the mirror's next report.
+    for node in unable_to_follow(resources):
         raise FsError(errno.EAGAIN, f"the source's {node} needs a read-write grant of the role mirror, to follow the new owner")
     try:
         status = await _status_at(resources, successor.source)
@@ -59,7 +61,8 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
         raise FsError(errno.EINVAL, f"both sites would use {status.store}; move its volumes with `keelfs volume set --store`")
     _require_sound(resources, status.store)
     for progress in mirrors.progress():
-        if progress.silent_s is None:  # it may have missed the last switchover, and a mirror can catch up with only one
+        # A mirror that has not reported may have missed the previous switchover. It could not catch up after missing two.
+        if progress.silent_s is None:
             advice = f"start it, or run `keelfs mirror forget {progress.cluster[:8]}`"
             raise FsError(errno.EAGAIN, f"the mirror at {progress.source} has not reported to the source's leader; {advice}")
     epoch, store = succession.epoch(txn) + 1, check_store(request.store)
@@ -84,7 +87,7 @@ def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> N
 
 
 def _require_sound(resources: ServerResources, new_store: str) -> None:
-    """Check that this source has nothing that a switchover would lose, or could not complete. Raises FsError."""
+    """Raise FsError if this source is in a state in which a switchover would lose something or could not finish."""
     txn = resources.store
     if (fence := succession.fence(txn)) is not None:
         raise FsError(errno.EROFS, succession.text(fence))
@@ -115,7 +118,8 @@ async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: 
             raise FsError(errno.ESTALE, "the source has taken its data back; run `keelfs mirror create --replace`")
         if position.store is None or position.store.only:
             raise FsError(errno.EINVAL, "this mirror no longer copies all data; run `keelfs mirror store` without --only")
-        # Never mark the store as complete: the source's mounts may still commit data that they uploaded only to its store.
+        # Never mark this mirror's store as complete: mounts may still commit data that they uploaded only to the source's
+        # store.
         end = EndMirror(
             fence.cluster, position.source, position.index, position.digest, position.store.url, former_store=fence.store
         )
@@ -124,7 +128,10 @@ async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: 
 
 
 def unfinished(txn: ReadTxn) -> str:
-    """Describe an unfinished switchover as "problem; advice", for a paused cluster or an owner. Returns "" if there is none."""
+    """Describe an unfinished switchover as "problem; advice", or return "" if there is none.
+
+    This works both on the paused source and on the promoted mirror.
+    """
     if (pause := succession.pause(txn)) is not None:
         advice = "`keelfs mirror status` at both says why it waits. If that one is lost, run `keelfs mirror promote --force`"
         return f"a switchover has paused this cluster until the one at {pause.source} has taken over; {advice} here"

@@ -10,8 +10,9 @@ gRPC does not see a client's certificate. So the proxy binds its end of each Uni
 the peer, and keeps the caller under that name. A client cannot influence this name.
 
 TLS admits clients without a certificate. Nothing from such a client reaches gRPC until the headers of its first call have
-presented a token with a grant. Until then the connection is an opening (listener.py), and the proxy itself sends any refusal.
-The gate still authenticates every call.
+presented a token with a grant. Until then, the proxy itself sends any refusal, and the connection counts as an *opening*: a
+connection that is not established yet and has stricter limits (listener.py). The gate (admin/gate.py) still authenticates every
+call.
 
 With a dashboard, a connection that begins like HTTP/1 is relayed to the dashboard's process. It stays an opening, so that
 browsers cannot use up the administrators' connections.
@@ -66,8 +67,9 @@ CALLS_MAX: Final = 4096  # concurrent calls
 #: The limit on concurrent calls per connection, halved without a certificate. Clients queue further calls, so that a burst
 #: stays within the other limits.
 CALLS_PER_CONNECTION: Final = 100
-#: The limit on one identity's requests that have not fully arrived, or whose refusal it has not read. Each counts as 64 KiB
-#: plus its data, which also keeps one identity from using up CALLS_MAX.
+#: The limit on the bytes of one identity's unfinished requests. A request is unfinished if it has not fully arrived, or if it
+#: was refused and the client has not read the refusal. Each counts as 64 KiB plus its data, which also keeps one identity from
+#: using up CALLS_MAX.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
 TRUSTED_BYTES_MAX: Final = 192 << 20  # the corresponding limit for administrators and mirrors
 _WRITE_HIGH_BYTES: Final = 128 << 10
@@ -98,7 +100,7 @@ class AdminPort:
         dashboard: bool = False,
     ) -> None:
         self.gate: Final = gate
-        self._unfinished = CallShares()  # bytes
+        self._unfinished = CallShares()  # counts the bytes of unfinished requests
         self._token_connections = CallShares()
         self._bearers: dict[_Client, RemoteCaller] = {}  # the caller of each connection that uses a token
         self.has_dashboard: Final = dashboard
@@ -146,7 +148,10 @@ class AdminPort:
                 client.close_unless_renewed()
 
     def add_bearer(self, client: _Client, bearer: RemoteCaller) -> None:
-        """Count a connection for a token. All tokens together get half of the port's connections. Raises AdminError."""
+        """Charge a connection to the token `bearer`, or raise AdminError if that exceeds a limit.
+
+        All tokens together may use half of the port's connections.
+        """
         if not self._token_connections.has_room(bearer, 1, max(self._listener.limits.settled // (2 * NAMES), 2)):
             message = "this node has too many connections with tokens; use one channel for many calls, or ask another node"
             raise AdminError(errno.EAGAIN, "too-many-connections", message)
@@ -154,7 +159,9 @@ class AdminPort:
         self._bearers[client] = bearer
 
     def renew_bearer(self, client: _Client, bearer: RemoteCaller) -> bool:
-        """Transfer a connection to another token's count. Returns False if that token is at its limit."""
+        """Charge a connection to the token `bearer` instead of its previous token. Returns False if `bearer` is at
+        its limit.
+        """
         if (previous := self._bearers.get(client)) is None:
             return False
         self.remove_bearer(client)
@@ -226,7 +233,7 @@ async def _stop_reason(server: grpc.aio.Server) -> str | None:
 
 
 class _Side(asyncio.Protocol):
-    """One of the two connections of a client: what it receives is written to the other one."""
+    """One side of a proxied connection. Data that one side receives is written to the other side."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -248,7 +255,7 @@ class _Side(asyncio.Protocol):
             self._transport.write(data)
 
     def pause(self) -> None:
-        """Read nothing until `resume`: the other side has too much to write."""
+        """Stop reading until `resume` is called, because the other side's write buffer is full."""
         if self._transport is not None:
             self._transport.pause_reading()
 
@@ -266,10 +273,10 @@ class _Client(_Side):
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
         self._caller = RemoteCaller("")  # used only for limits; the gate authenticates each call
-        self._first_head: FirstHead | None = None  # while the client has shown neither a certificate nor a valid token
-        self._withheld = bytearray()  # data received until then
+        self._first_head: FirstHead | None = None  # set until the client has presented a certificate or a valid token
+        self._withheld = bytearray()  # data received before the token was accepted
         self._is_closing = False
-        self._has_backend = not port.has_dashboard  # whether it is decided if gRPC or the dashboard serves this client
+        self._has_backend = not port.has_dashboard  # whether gRPC or the dashboard has been chosen for this client
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
@@ -299,14 +306,14 @@ class _Client(_Side):
     def _choose_backend(self, first: bytes) -> None:
         """Decide between the dashboard and gRPC."""
         self._has_backend, self._is_browser = True, first.startswith(_HTTP1_METHODS)
-        if self._is_browser:  # the dashboard reads the client's address from the name
+        if self._is_browser:  # the dashboard reads the client's address from the socket's name
             name = f"{self._name} {self._caller.address}"
             self._port.connect_tasks.start(self._connect_backend(name, self._port.dashboard_path))
         else:
             self._port.connect_tasks.start(self._connect_backend(self._name, self._port.path))
 
     async def _connect_backend(self, name: str, path: str) -> None:
-        """Connect to gRPC or the dashboard, then read."""
+        """Connect to gRPC or the dashboard, and then process the data that the client has sent meanwhile."""
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as unix_socket:
                 unix_socket.bind(f"\0{name}")
@@ -334,7 +341,8 @@ class _Client(_Side):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        if self._early is not None:  # nowhere to forward it yet; pausing bounds the buffer to one read
+        # The backend is not connected yet, so buffer the data. Pausing limits the buffer to one read.
+        if self._early is not None:
             self._early += data
             self.pause()
             if not self._has_backend:
@@ -359,7 +367,8 @@ class _Client(_Side):
             return
         if not self._count_unfinished():
             return
-        # Only a whole request proves a real client. Until then, the connection has a time limit and can be displaced.
+        # Only a complete request shows that the peer is a real client. Until then, the connection has a time limit, and may be
+        # closed to make room for new connections.
         if self._heads.begun and self._deadline.is_set and self._caller.token is None:
             self._deadline.cancel()
             self._opening.settled()

@@ -4,17 +4,17 @@
     Stream.wake -> (once per loop iteration) _flush -> transport
 
 Rules
- - Reading pauses while the client has too much in flight (`wait_for_capacity`), and writing while it does not read. All
-   buffers are bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
+ - Reading pauses while the client has too much in flight (`wait_for_capacity`). Writing pauses while the client does not read.
+   All buffers are bounded and counted: by the port before the attach, and by the stream's `Lane` afterwards (session/turns.py).
  - Answers go to the transport in small pieces. TLS never shrinks its buffers, so large writes would pin uncounted memory.
- - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. After an ending that
-   `stays`, the connection accepts another attach.
- - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
-   limited memory. A standby (standbys.py) has no time limit. A settled connection without a stream becomes an opening again
-   when it buffers more than _ATTACH_BYTES.
- - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that cannot serve sends only
-   REDIRECTS_PER_S clients a second to the leader.
- - A connection that does not read its last bytes is aborted after LINGER_S.
+ - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. If a stream ends with
+   `Ending.stays` set, the connection remains open and accepts another attach.
+ - A connection is an *opening* until its session is attached, and *settled* afterwards (listener.py). An opening has limited
+   memory, and limited time to send its first frame. A standby connection (standbys.py) has no time limit. A settled connection
+   without a stream becomes an opening again when it buffers more than _ATTACH_BYTES.
+ - Every client gets the reason why its connection ends, in a last frame with `end`. With TLS, a node that cannot serve
+   redirects only REDIRECTS_PER_S clients a second to the leader, and drops further connections.
+ - A closing connection is aborted if the client has not read the remaining data after LINGER_S.
 """
 
 from __future__ import annotations
@@ -86,7 +86,10 @@ class ServingNode(Protocol):
 
 
 class FramedListener(Listener):
-    """The port for clients. `tls` returns the context for the next connection, and `tunnel_tls` for one to the leader."""
+    """The port for clients.
+
+    `tls` returns the TLS context for the next incoming connection, and `tunnel_tls` the context for a tunnel to the leader.
+    """
 
     def __init__(
         self,
@@ -120,8 +123,8 @@ class FramedListener(Listener):
     def _should_shed(self) -> bool:
         """Whether to drop new connections without a TLS handshake.
 
-        After a failover, thousands of clients contact a node that is not the leader. They try the next node even without a
-        redirect.
+        After a failover, thousands of clients contact a node that is not the leader. Dropping them saves the handshakes, and
+        they try the next node even without a redirect.
         """
         return (
             self._tls is not None
@@ -166,10 +169,10 @@ class FramedListener(Listener):
         outcome = await streams.begin(raw, client)
         if not isinstance(outcome, Ending):
             return streams, *outcome
-        if (referral := self._refer(raw, client)) is not None:  # the state has changed meanwhile
+        if (referral := self._refer(raw, client)) is not None:  # check again, since the state may have changed
             return referral
-        # A proxy's other refusals may be due to stale state, unless it has just caught up for a detour. Send the client to the
-        # leader instead.
+        # Apart from these two reasons, a proxy may have refused only because its state is stale, so redirect the client to the
+        # leader. That is not needed for a detour, for which the proxy has just caught up.
         if isinstance(as_leader, Ending) and outcome.reason not in ("no-session", "gone-back") and not is_detour:
             # Do not count this redirect for `_should_shed`, or the mounts that are then shed would all go to the leader.
             return as_leader
@@ -268,7 +271,9 @@ class _Connection(asyncio.Protocol):
         self._wake()
 
     def eof_received(self) -> bool:
-        """Handle the end of the client's data. Answers may still be outstanding if it has sent `detach`."""
+        """Handle EOF from the client. Keep the connection open if the client has sent `detach`, since answers may be
+        outstanding.
+        """
         stream = self._stream
         return stream is not None and stream.detaching
 
@@ -361,7 +366,9 @@ class _Connection(asyncio.Protocol):
         self._report_memory()
 
     def _report_memory(self) -> None:
-        """Report the connection's buffered bytes to the stream's lane, which may shed the stream."""
+        """Report the connection's buffered bytes to the stream's lane, which may shed (disconnect) the stream to
+        free memory.
+        """
         if (stream := self._stream) is not None:
             unsent = _PIECE_BYTES * len(self._unsent) + stream.backlog_bytes + _WRITE_HIGH_BYTES if self._blocked else 0
             received = self._held_bytes + self._deframer.held_bytes
@@ -388,10 +395,10 @@ class _Connection(asyncio.Protocol):
 
     def _abort_if_failed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
-            self.abort()  # nothing would resume reading
+            self.abort()  # otherwise reading would stay paused forever
 
     async def _attach(self, raw: bytes) -> None:
-        # These belong to the previous stream, if any. The new stream may get a different handler.
+        # Remember the handler and session of the previous stream, if any, because the new stream may get a different handler.
         streams, session = self._streams, self._session
         if streams is not None and session is not None:
             streams.forget_former_streams(session.id)
@@ -549,7 +556,10 @@ class _Connection(asyncio.Protocol):
         self._set_deadline(LINGER_S, self.abort)
 
     def _set_deadline(self, seconds: float, action: Callable[[], None]) -> None:
-        """Replace the deadline. This avoids Alarm, whose reference cycle would keep the TLS buffers until the next full GC."""
+        """Replace the deadline with one that calls `action` after `seconds`.
+
+        This does not use Alarm, whose reference cycle would keep the TLS buffers alive until the next full garbage collection.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(seconds, action)
@@ -562,7 +572,7 @@ class _Connection(asyncio.Protocol):
         stream.wake = stream.lane.on_shed = lambda: None
         stream.drop_unsent()
         stream.lane.buffer(0)
-        stream.end(GONE)  # wakes tasks that wait for room in it
+        stream.end(GONE)  # wakes the tasks that wait for the stream's capacity
         streams.leave(session, stream)
 
     def abort(self) -> None:

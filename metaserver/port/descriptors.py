@@ -1,7 +1,7 @@
 """Divides the process's file descriptors between the ports.
 
-A node that runs out of descriptors cannot open the next log file, and stops. So the ports together get fewer than there are.
-The reserve is for the log, the state, the changelog, state images, child processes and connections to other nodes.
+A node that runs out of descriptors cannot open the next log file, and stops. So RESERVED descriptors are withheld from the
+ports. They are for the log, the state, the changelog, state images, child processes and connections to other nodes.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """A TCP port: accepts connections within limits, with or without TLS, and creates a protocol for each.
 
-- A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At a
-  limit, one opening of the heaviest source is evicted. Sources are grouped by certificate name, and then by IP address.
-- A crowd of honest clients, as after a failover, is not displaced but waits in the kernel's queue: see `_make_room`.
-- Settled connections have a limit of their own. Beyond it, a new connection replaces a spare one, or is closed at once. A
-  protocol can limit each certificate name to half of these connections.
+A new connection is an *opening* until its protocol reports it as *settled*, normally after a valid first request. The *source*
+of a connection is its certificate name and, within that name, its IP address.
+
+- Openings are limited in number and memory. At a limit, the source that uses the most loses one opening.
+- When many legitimate clients connect at once, as after a failover, they wait in the kernel's accept queue instead of evicting
+  each other: see `_make_room`.
+- Settled connections have a separate limit. At that limit, a new connection replaces a dispensable one, such as a standby
+  connection, or is closed at once. A protocol can limit each certificate name to half of the settled connections.
 - When the process has no file descriptors left, the port pauses and tries again.
 - The TLS context is requested for every connection, so renewed certificates take effect.
 - An unexpected exception while accepting is reported to `on_fatal`, so that the port does not die unnoticed.
@@ -31,24 +34,24 @@ from keelfs.raft.consensus.notices import LogThrottle
 _log = get_logger(__name__)
 
 LINGER_S: Final = 5.0
-#: Accept one more connection per loop iteration for every this many open ones. With thousands of connections, iterations are
-#: slow, and a single accept in each would starve new clients.
+#: Each iteration of the event loop accepts one connection, plus one per _OPEN_PER_ACCEPT open connections. With thousands of
+#: connections, iterations are slow, and a single accept in each would starve new clients.
 _OPEN_PER_ACCEPT: Final = 256
 _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept, usually for lack of descriptors
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER value that makes close send a TCP reset, after which clients retry
 _CROWD_PAUSE_S: Final = 0.02
 CROWD_TIMEOUT_S: Final = 5.0  # an opening older than this can always be evicted
-#: An opening that waits for its client gets this long, plus _TURNS times the event loop's delay.
+#: An opening that is waiting for data from its client can be evicted after this time, plus _TURNS times the event loop's delay.
 CLIENT_TIMEOUT_S: Final = 0.5
 _TURNS: Final = 10
-_FLOOD_SHARE: Final = 8  # a source with more than an eighth of the openings is a flood, not a crowd
+_FLOOD_SHARE: Final = 8  # a source with more than an eighth of the openings is flooding the port
 
 
 @dataclass(frozen=True, slots=True)
 class PortLimits:
     settled: int = 2048  # connections that are no longer openings
     openings: int = 512
-    opening_s: float = 10.0  # for the first request, and as long again for the TLS handshake before it
+    opening_s: float = 10.0  # the timeout for the TLS handshake, and then again for the first request
     opening_bytes: int = 64 << 20  # buffered for all openings together
     backlog: int = 4096  # the kernel allows no more than net.core.somaxconn
 
@@ -72,7 +75,7 @@ class Listener:
         self._notices = LogThrottle()
         self._sockets: list[socket.socket] = []
         self._accepted = 0  # sockets that are not closed yet
-        self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first
+        self._openings: dict[Opening, int] = {}  # opening -> its buffered bytes, oldest first
         self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
         self._late_s = 0.0  # event loop delay, measured at the end of the last pause
@@ -142,9 +145,9 @@ class Listener:
     def _make_room(self, listening: socket.socket) -> bool:
         """Evict an opening and return True, or pause accepting and return False.
 
-        Evicting honest clients would waste their handshakes, and they would only reconnect. So a recent opening is kept if it
-        is waiting for the server, or if no source is flooding the port. On a lightly loaded server, openings are waiting for
-        their clients, and get a short timeout so that they cannot lock others out.
+        Evicting legitimate clients would waste their handshakes, and they would only reconnect. So a recent opening is kept if
+        it is waiting for the server, or if no source is flooding the port. An opening that is waiting for its client gets a
+        shorter timeout, so that silent clients cannot lock others out. That timeout grows with the server's load.
         """
         largest = _of_largest_source(dict.fromkeys(self._openings, 1))
         oldest = largest[0]
@@ -216,7 +219,8 @@ class Listener:
             )
         except Exception as error:  # mostly TLS errors; in any case only this connection is affected
             reason = str(error) or type(error).__name__
-            has_disconnected = isinstance(error, ConnectionError)  # commands probe the port before they use it
+            # Commands probe the port and disconnect before they use it, so a disconnect does not count as a failure.
+            has_disconnected = isinstance(error, ConnectionError)
             self.refused["tls"] += not has_disconnected
             if not has_disconnected and self._notices.due("handshake", reason):
                 _log.warning("a connection failed", peer=opening.peer, reason=reason)
@@ -254,7 +258,7 @@ class Listener:
         self._opening_bytes -= self._openings.pop(opening, 0)
 
     def add_socket(self, opening: Opening) -> bool:
-        """Count one more socket until this connection is gone. False if the port has too many."""
+        """Count an additional socket for this connection until it closes. Returns False if the port is at its limit."""
         if self._accepted - len(self._openings) >= self.limits.settled:
             return False
         self._accepted += 1

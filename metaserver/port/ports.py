@@ -136,7 +136,7 @@ class Ports:
 
     @property
     def refused(self) -> Mapping[str, int]:
-        """The clients that the client port has refused, by reason."""
+        """The number of connections that the client port has refused, by reason."""
         return self._clients.refused if self._clients is not None else {}
 
     def review_admin_connections(self, accepts: Callable[[Verified | None], bool]) -> None:

@@ -4,7 +4,8 @@ A path that is not UTF-8 stops the whole server of grpc.aio. The headers of a gR
 values of binary metadata, whose names end in `-bin`. Anything else does not come from a gRPC library, and the connection is
 closed.
 
-gRPC buffers a request before the gate sees it. So the bytes of requests that the client has not finished are counted here.
+gRPC buffers a whole request before the gate (admin/gate.py) can authorize it. So the bytes of unfinished requests are counted
+here, which lets the port limit them.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"  # an empty frame, which a server sends 
 HEAD_BYTES_MAX: Final = 64 << 10
 #: How many bytes a client without a certificate may send up to the end of its first head.
 FIRST_BYTES_MAX: Final = TOKEN_BYTES_MAX + (4 << 10)
-_FRAMES_MAX: Final = 64  # per head; bounded because the head is rescanned whenever more of it arrives
+# The limit on frames per head. It is needed because a head is rescanned whenever more of it arrives.
+_FRAMES_MAX: Final = 64
 
 # RFC 9113, section 6
 _DATA: Final = 0
@@ -38,7 +40,8 @@ _PADDED: Final = 0x8
 _PRIORITY: Final = 0x20
 _FRAME_HEADER: Final = 9
 _MAX_CONCURRENT_STREAMS: Final = b"\0\3"
-_UNQUOTED: Final = " #$&+,/:;=?@"  # Node.js does not decode most of these in a status message
+# Characters that are not percent-encoded in a status message, because Node.js would not decode most of them.
+_UNQUOTED: Final = " #$&+,/:;=?@"
 _NOT_PRINTABLE: Final = re.compile(rb"[^ -~]")
 
 
@@ -55,7 +58,7 @@ class RequestHeads:
 
     def __init__(self) -> None:
         self.begun = False
-        self.authorization: str | None = None  # in the first head
+        self.authorization: str | None = None  # the `authorization` header of the first request
         self._decoder = Decoder(HEAD_BYTES_MAX)
         self._held = b""  # an incomplete frame header, or an incomplete head
         self._ahead = 0  # remaining bytes of the current frame, which need no inspection
@@ -104,7 +107,7 @@ class RequestHeads:
         self._reply_held, self._reply_ahead = data[offset:], max(offset - len(data), 0)
 
     def _count(self, header: bytes, size: int, *, is_whole: bool) -> None:
-        """Count a frame against its request. A request that ends with a partial frame counts until that has arrived."""
+        """Add a frame's size to `unfinished_bytes`. A request stops counting once its last frame has fully arrived."""
         kind, stream = header[3], bytes([header[5] & 0x7F]) + header[6:]
         if kind == _HEADERS or (kind == _DATA and stream in self._unfinished):  # gRPC discards other data
             size = HEAD_BYTES_MAX if kind == _HEADERS else size  # a short head can decode to this much
@@ -142,7 +145,7 @@ class RequestHeads:
         """Decode and check a request's head. HPACK keeps a table across heads, so decode each exactly once, in order."""
         try:
             head = self._decoder.decode(block, raw=True)
-        except HPACKError as error:  # its text may quote a token
+        except HPACKError as error:  # report only the type, because the error's text may quote a token
             raise BadHead(f"the head of a request cannot be read: {type(error).__name__}") from error
         for name, value in head:
             if _NOT_PRINTABLE.search(name) or (_NOT_PRINTABLE.search(value) and not name.endswith(b"-bin")):

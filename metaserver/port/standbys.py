@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-#: Each new standby checks this many older ones, and closes those of ended sessions.
+#: Adding a standby connection checks this many older ones, and closes them if their sessions have ended.
 _CHECKS_PER_ADD: Final = 2
 
 
@@ -23,7 +23,7 @@ class _Standby(NamedTuple):
 
 
 class Standbys:
-    """A node's standby connections. `may_stand_by` takes the number and the secret of a session."""
+    """A node's standby connections. `may_stand_by(session, secret)` decides whether a session may have one here."""
 
     def __init__(self, may_stand_by: Callable[[int, bytes], bool]) -> None:
         self._may_stand_by = may_stand_by
@@ -33,7 +33,7 @@ class Standbys:
         return len(self._by_session)
 
     def add(self, session: int, secret: bytes, connection: StandbyConnection) -> bool:
-        """Keep the connection, and close the session's earlier one. False if it may not stand by."""
+        """Register a session's standby connection, and close its previous one. Returns False if `may_stand_by` refuses."""
         if not self._may_stand_by(session, secret):
             return False
         if (earlier := self._by_session.pop(session, None)) is not None:
@@ -48,7 +48,7 @@ class Standbys:
         return True
 
     def remove(self, session: int, connection: StandbyConnection) -> None:
-        """Forget a standby connection that is closed, or attaches now."""
+        """Unregister a standby connection, because it has closed or is now being used for an attach."""
         if (standby := self._by_session.get(session)) is not None and standby.connection is connection:
             del self._by_session[session]
 

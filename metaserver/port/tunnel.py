@@ -1,6 +1,8 @@
-"""The detour for sessions that no proxy can serve: those at a mirror, and those that a mirror forwards to its source.
+"""Tunnels a client's connection through a follower, when the client cannot reach the leader and no proxy can serve it.
 
-A follower connects to the leader, identifies the client, and from then on copies bytes in both directions. The leader serves
+This applies to sessions at a mirror, and to sessions that a mirror forwards to its source.
+
+The follower connects to the leader, identifies the client, and from then on copies bytes in both directions. The leader serves
 the client like any other. A tunnel buffers little: each side stops reading while the other cannot write.
 """
 
@@ -26,7 +28,8 @@ from keelfs.protos.meta_pb2 import ClientFrame
 
 #: The prefix that identifies a frame with `tunnel`.
 TAG: Final = ClientFrame(tunnel=b"x").SerializeToString()[:-2]
-_BLOCKED_S: Final = 60.0  # abort a blocked tunnel, because its paused side would not notice a disconnect
+# A tunnel that is blocked for this long is aborted, because its paused side would not notice a disconnect.
+_BLOCKED_S: Final = 60.0
 
 
 class Target(NamedTuple):
@@ -101,4 +104,5 @@ class _Side(asyncio.Protocol):
         self._on_gone()
         if not self._other.is_closing():
             self._other.close()
-        asyncio.get_running_loop().call_later(LINGER_S, self._other.abort)  # closing waits for a peer that may never read
+        # Abort after a while, because `close` would wait forever for a peer that does not read.
+        asyncio.get_running_loop().call_later(LINGER_S, self._other.abort)

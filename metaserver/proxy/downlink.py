@@ -1,8 +1,9 @@
 """The leader's end of a link to a proxy.
 
-Each mount of the proxy has a channel, and through it an ordinary stream here, with its own grant and limits. But the leader
-sends it no invalidations. For those, all mounts of the proxy in one volume count as one large mount: a watcher. A change that
-concerns a watcher waits until the proxy has applied it, and the proxy's mounts have dropped the old state.
+Each mount of the proxy has a *channel* within the link. The leader serves the channel as an ordinary stream, with its own grant
+and limits, but sends no invalidations on it. For invalidations, all mounts of the proxy in one volume count as one large mount,
+the *watcher*. A change that concerns a watcher waits until the proxy has applied the change, and the proxy's mounts have
+dropped the old state.
 
 The link has a lease, like a mount. The lease outlasts the connection, because the proxy may not notice the disconnect at once.
 """
@@ -77,8 +78,8 @@ class Downlinks:
     async def wait_until_applied(self) -> None:
         """Wait until every proxy has applied all entries that this node has applied, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        # Make the seq positive, so that the proxy treats it as a session's change. It knows no such change, so it acknowledges
-        # as soon as it has caught up with this frame.
+        # Send a dummy change for the proxies to acknowledge. Its seq is positive, so a proxy treats it as a session's change.
+        # The proxy finds no such change pending, and so acknowledges as soon as it has applied this frame's index.
         seq = -next(self.tables.acknowledgements.own_seqs)
         self.tables.acknowledgements.add_change(0, seq, self.watchers)
         self.tables.acknowledgements.answer(0, seq, partial(settle, done, None))
@@ -136,7 +137,9 @@ class _Downlink:
                 handle(self, item)
 
     def _close_if_silent(self) -> None:
-        """Close the link once its lease has expired. The proxy has abandoned it by then, but TCP may take hours to notice."""
+        """Close the link once its lease has expired. The proxy no longer uses the link then, but TCP may take hours
+        to notice.
+        """
         if (remaining_s := self._lease_ends_s - self._clock()) > 0:
             self._silence.set(remaining_s)
         else:
@@ -193,9 +196,12 @@ class _Downlink:
         self._link.send(id=number, acknowledged_index=max(self._tables.acknowledgements.acknowledged_index, 0), **answer)
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
-        """Stop waiting in the grace period for sessions that, according to the proxy, hold no exclusive leases."""
+        """Accept the proxy's report that these sessions hold no exclusive leases, so the grace period need not wait
+        for them.
+        """
         for session in filter(None, map(self._tables.sessions.get, item.vouch.numbers)):
-            if session.awaited and not session.is_vouched:  # a session that has attached meanwhile answers for itself
+            # A session that has attached meanwhile reports its leases itself.
+            if session.awaited and not session.is_vouched:
                 session.is_vouched = True
                 self._vouched.append(session)
                 self._leader.leases.drop_session(session.id)
@@ -206,7 +212,8 @@ class _Downlink:
         """Answer a proxy's request for shared leases. Prefetch the inodes first, which may be only on disk here."""
         resources = self._leader.resources
         read = partial(footprint.find_all, numbers=list(item.share.inodes))
-        if item.share.index > resources.store.index_applied:  # a follower can apply a long entry sooner than the leader
+        # The proxy is ahead, since a follower can apply a long entry sooner than the leader. Catch up, and then retry.
+        if item.share.index > resources.store.index_applied:
             self._leader.barrier.wait(
                 lambda error: self.share(item) if error is None and self._link.is_open else self._link.close()
             )
@@ -354,7 +361,7 @@ class _Channel:
             if self._streams.busy(stream):
                 self._is_waiting = True
                 self._tasks.start(self._until_ready(stream))
-        stream.lane.buffer(self._held_bytes)  # beyond its identity's limit, this ends the stream
+        stream.lane.buffer(self._held_bytes)  # ends the stream if its identity exceeds the memory limit
 
     async def _until_ready(self, stream: Stream) -> None:
         await self._streams.wait_for_capacity(stream)
@@ -362,7 +369,10 @@ class _Channel:
         self._take_held()
 
     def _on_shed(self, stream: Stream) -> None:
-        """Drop the queued frames, and send the stream's last frame, which may be among them. The proxy ignores a repeat."""
+        """Drop the queued frames of a stream that was ended to free memory, and send its final frame.
+
+        The final frame is sent here because it may have been among the dropped ones. If it arrives twice, the proxy ignores it.
+        """
         assert stream.ending is not None
         self._outlet.clear()
         self._link.send(id=self._number, frame=stream.ending.frame())
@@ -384,7 +394,7 @@ class _Channel:
             self.close()
 
     def close(self) -> None:
-        """Close the channel and end its stream. An attach continues, because its session may be in the log already."""
+        """Close the channel and end its stream. A running attach is not cancelled, since its session may be in the log."""
         if self._is_open:
             del self._channels[self._number]
         self._held.clear()

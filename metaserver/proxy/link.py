@@ -1,8 +1,8 @@
 """The connection between a proxy and the leader, at either end (protos/link.proto).
 
-All items of one iteration of the event loop share a frame. While the connection is congested, the frames of each mount wait in
-its Outlet, and count toward its limits. Attaches wait too, but the link's own items bypass the queue. So a client that floods
-the link slows only itself, and a link is closed only if the other end has stopped.
+All items that are sent in one iteration of the event loop share a frame. While the connection is congested, each mount's frames
+wait in an Outlet, and count toward that mount's limits. Attaches wait too, but control items, such as renewals, bypass the
+queue. So a client that floods the link slows only itself, and a link is closed only if the other end has stopped.
 """
 
 from __future__ import annotations
@@ -80,7 +80,10 @@ class Sender(Protocol):
 
 
 class ProxyLink(asyncio.Protocol):
-    """One end of a link. Call `start` first. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
+    """One end of a link. Call `start` first.
+
+    `on_fatal` receives any exception that the LinkEnd raises. Each outgoing frame carries the log index that `index` returns.
+    """
 
     def __init__(
         self,
@@ -114,7 +117,7 @@ class ProxyLink(asyncio.Protocol):
         return link
 
     def accept(self, transport: asyncio.Transport) -> None:
-        """Take over a connection on which REQUEST has arrived. Pass what has followed it to `data_received`."""
+        """Take over a connection on which REQUEST has arrived. The caller passes any further bytes to `data_received`."""
         transport.set_protocol(self)
         self._deframer.feed(MAGIC)
         self.connection_made(transport)
@@ -230,7 +233,7 @@ class Outlet:
             self._frames.append(raw)
             held_bytes += len(raw) + HELD_FRAME_BYTES
         if held_bytes:
-            self._lane.suspend(held_bytes, count=0)  # beyond its identity's limit, this ends the stream
+            self._lane.suspend(held_bytes, count=0)  # ends the stream if its identity exceeds the memory limit
 
     def send_next(self) -> None:
         """Send this channel's next frame, and queue the channel again if it has more."""

@@ -3,9 +3,9 @@
     mount --frame--> on_client_frame, forward --+--> answered here: reads, renewals, acknowledgements
                                                 +--> the leader: changes, opens, locks, exclusive leases, aggregates
 
-As at a mirror, the session belongs to the leader, and nothing is kept here that the mount could not send again. When the link
-closes, the session is *cut off*: the mount keeps its stream and its caches, and its reads go on with the next link. For
-anything else it must attach again, which it does on the same connection.
+The session belongs to the leader, and the proxy keeps nothing that the mount could not send again. When the link closes, the
+session is *cut off*: the mount keeps its stream and its caches, and its reads resume once there is a new link. For any other
+request, the mount must attach again, which it does on the same connection.
 """
 
 from __future__ import annotations
@@ -64,8 +64,11 @@ class Proxy:
     ttl_s: float
 
     def presume(self, session: int, inodes: Iterable[int]) -> None:
-        """Tell the leader which of these files the session may have opened from its cache (invariant L6). It keeps them for a
-        lease period, and accepts the open even if they have left the session's grant."""
+        """Report to the leader which of these files the session may have opened from its cache (invariant L6).
+
+        The leader treats them as open for a lease period. It accepts the session's Open even if a file has been moved out of
+        the granted directory.
+        """
         if (presumed := self.open_files.presumed_among(session, inodes)) and (uplink := self.link.get()) is not None:
             uplink.link.send(presume=link_pb2.Presume(session=session, inodes=presumed))
 
@@ -139,13 +142,14 @@ class ProxiedSession:
         self._name = name_of(session.identity)
         self._channel = channel
         self._attached = attached
-        self._unanswered: dict[int, tuple[int, str]] = {}  # by id: the request's bytes and its kind
+        self._unanswered: dict[int, tuple[int, str]] = {}  # request ID -> (size in bytes, kind)
         self._report = b""
         self._gist: int | None = None  # hash of the previous report, to detect an idle mount
         self._reported_s = -math.inf
         # The last value sent to the leader. -1 forces a first frame, which the leader needs before it trusts the attach.
         self._acked_seq = -1
-        # The first heartbeat is due at once, because the leader keeps an expired session dormant only if it has heard from it.
+        # The first heartbeat is due at once. If the session expired before the leader had any heartbeat, it would be closed
+        # instead of becoming dormant.
         self._heartbeat_due_s = -math.inf
         self._heartbeat_s = (attached.ttl_ms / 1000 if attached is not None else proxy.ttl_s) / _HEARTBEATS_PER_TTL
 
@@ -242,7 +246,7 @@ class ProxiedSession:
             forwarded.reported = frame.reported
             self._send(forwarded)
         if self.is_cut_off and frame.detach:
-            stream.end(DETACHED)  # the session expires
+            stream.end(DETACHED)  # the leader is not notified, so the session expires there
         elif is_dropped:
             self._proxy.reattaches.add(stream, self._name)
         return local_requests
@@ -288,8 +292,8 @@ class ProxiedSession:
         if frame.HasField("end"):
             stream.end(Ending.of(frame.end))
             return
-        # An unanswered request may still bring a lease. Clearing the flag too early could make the proxy vouch for a
-        # leaseholder after a failover.
+        # An unanswered request may still bring a lease. If the flag were cleared too early, the proxy could wrongly report to
+        # the next leader that this mount holds no exclusive lease.
         if frame.holds_nothing and not any(kind in _LEASING for _, kind in self._unanswered.values()):
             self.may_lease = False
         freed_bytes = 0

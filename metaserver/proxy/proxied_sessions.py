@@ -1,17 +1,18 @@
 """All mounts of a proxy, and its link to whichever node leads.
 
 A new leader knows nothing of the mounts' caches, and holds back every request until their sessions are accounted for. With
-thousands of mounts an attach for each would take too long. So the proxy
+thousands of mounts, an attach for each would take too long. So after a failover, the proxy takes four steps:
 
-1. watches their whole volumes, so that every change waits for it, in place of the watches that the old leader had;
-2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
-3. has the other mounts attach again at once, and those that it vouched for later: at a steady pace, or when they need the
-   leader (reattach_queue.py);
-4. ends step 1 when the last of their old caches is gone.
+1. It watches the whole volumes of its mounts, so that every change waits for the proxy. This replaces the old leader's watches.
+2. It *vouches* for each mount without an exclusive lease: once the mount has answered a ping, the proxy tells the leader not to
+   wait for that session.
+3. It makes the other mounts reattach at once. The vouched mounts reattach later, at a steady pace or when they need the leader
+   (reattach_queue.py).
+4. It stops watching the whole volumes when no mount uses a cache from before the failover.
 
-Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
-It cannot learn of revocations then, so it stops after ALONE_S, or when it finds that it cannot follow a leader.
-A restart must not extend that time, so a node that has not heard from a leader since its start serves nothing.
+Without a leader, the proxy accepts only mounts of snapshots. A new mount gets a session that is local to this node, until there
+is a leader. The proxy cannot learn of revocations meanwhile, so it stops serving after ALONE_S, or when it finds that it cannot
+follow a leader. A restart must not extend that time, so a node serves nothing after its start until it has heard from a leader.
 """
 
 from __future__ import annotations
@@ -62,18 +63,20 @@ _log = get_logger(__name__)
 
 ALONE_S: Final = 3600.0
 _POLL_S: Final = 0.05
-# Mounts' renewals within this time share one renewal of the link, for which the leader asks a majority.
+# Mounts' renewals within this time are batched into one renewal of the link, because each of those costs the leader a round
+# trip to a majority.
 _GATHER_S: Final = 0.25
 #: After a failover, idle mounts reattach at this rate. A stampede would delay the mounts that have requests waiting.
 _REATTACHES_PER_S: Final = 32
-# The first idle reattach is delayed by this much per mount, to leave the CPU to vouching, for which all programs wait.
+# Idle mounts begin to reattach only after this delay per mount. That leaves the CPU to vouching, which must finish before the
+# leader answers any request.
 _VOUCH_S: Final = 0.001
 _LINK_S: Final = 1.0  # how long an attach waits for a link to a known leader
-#: The additional wait per mount at this proxy. Refused mounts go to the leader, where their handshakes would delay the link
-#: further.
+#: The time added to _LINK_S for each mount at this proxy. A shorter wait would send more refused mounts to the leader, where
+#: their handshakes would delay the link further.
 _LINK_EACH_S: Final = 0.003
 _RELINK: Final = RetryPolicy(_POLL_S, 1.0, growth=1.25, immediate=1)
-_FAILURES_LOGGED: Final = 10  # fewer are normal during an election
+_FAILURES_LOGGED: Final = 10  # warn after this many failed link attempts; fewer are normal during an election
 _NO_LEADER: Final = Ending(End.UNAVAILABLE, "no-quorum", "this node reaches no leader; try again, here or at another node")
 
 
@@ -161,7 +164,7 @@ class ProxiedSessions:
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether the state here is too old even for snapshots."""
+        """Whether this node's state is too stale to serve even mounts of snapshots."""
         return self._is_behind or max(self._alone_s(), self._resources.clock() - self._linked_s) >= ALONE_S
 
     async def _linked(self) -> Uplink | None:
@@ -321,7 +324,10 @@ class ProxiedSessions:
             uplink.link.send(vouch=link_pb2.Numbers(numbers=[number]))
 
     async def _reattach_idle(self, count: int) -> None:
-        """Make up to `count` vouched mounts reattach, and close as many local sessions, so that their mounts open real ones."""
+        """Make up to `count` vouched mounts reattach.
+
+        Also close up to `count` local sessions, so that their mounts open sessions at the leader.
+        """
         all_streams = (proxied.stream for proxied in self._returning.values())
         streams = (stream for stream in all_streams if stream is not None and stream.ending is None)
         self._reattaches.admit_idle(itertools.islice(streams, count))
@@ -352,6 +358,6 @@ class ProxiedSessions:
             files = footprint.find_all(self._txn, change.exclusive[1:])
             directory = footprint.find(self._txn, change.exclusive[0])
         if directory is None:
-            acknowledge(True)  # the leader refuses the lease then
+            acknowledge(True)  # `holds_follow` makes the leader refuse the lease
         else:
             self._proxy.interest.make_exclusive(change.session, directory, files, change.refill_max, acknowledge)

@@ -20,7 +20,7 @@ from keelfs.protos.lease_times import LEASE_S
 
 #: A mount holds a slot from ATTACH_AGAIN until its attach is answered, so the rate adapts to the leader's speed.
 SLOTS: Final = 128
-RESERVE: Final = 32  # slots reserved for identities that hold few
+RESERVE: Final = 32  # slots reserved for identities that hold only a few slots
 IDLE_SLOTS: Final = 32  # idle mounts are admitted only while fewer slots than this are in use
 SLOT_S: Final = LEASE_S  # a slot expires, because its mount may have died or moved to another node
 
@@ -40,7 +40,7 @@ class ReattachQueue:
         self._slot_counts: Counter[str] = Counter()  # slots, by name
 
     def add(self, stream: Stream, name: str) -> None:
-        """Queue a stream that is cut off and has a request for the leader."""
+        """Queue a stream that has lost its channel to the leader, and has a request to send there."""
         self._waiting.setdefault(name, FairQueue()).add(stream.lane.token, stream)
         self.admit()
 
@@ -66,7 +66,7 @@ class ReattachQueue:
             self._end_stream(uplink, stream, name)
 
     def admit_idle(self, streams: Iterable[Stream]) -> None:
-        """Give free slots to the first of these streams, which are cut off but have no request for the leader."""
+        """Give free slots to the first of these streams, which must reattach but have no request waiting for the leader."""
         if (uplink := self._link.get()) is not None:
             for stream in list(itertools.islice(streams, max(IDLE_SLOTS - len(self._slots), 0))):
                 self._end_stream(uplink, stream, "")

@@ -1,7 +1,8 @@
 """The changes that a proxy has applied, and that mounts at other nodes may not have acknowledged yet.
 
 Only the leader knows when all mounts have acknowledged a change. With each renewal of the link, it reports the index up to
-which they have. An answer that shows a newer change waits while the proxy asks the leader (serving/held_answers.py).
+which all changes are acknowledged. An answer that shows a newer change is held back while the proxy asks the leader
+(serving/held_answers.py).
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Decides when a proxy may answer a read from its own state (invariant L9).
 
-The proxy needs a shared lease that covers the inode. A directory or a file with several names needs its own, and any other file
-is covered by its directory's. Before the leader grants the lease, it recalls any exclusive lease of another session. From then
-on, every change of the inode waits until the proxy has applied it. The lease ends with the link, or when a mount gets the
-directory exclusively.
+The proxy needs a shared lease that covers the inode. Directories and hard-linked files need a lease of their own. Any other
+file is covered by the lease on its directory. Before the leader grants the lease, it recalls any exclusive lease of another
+session. From then on, every change of the inode waits until the proxy has applied the change. The lease ends with the link, or
+when a mount gets the directory exclusively.
 
-A snapshot never changes, so its mounts need no lease. A session that began without a leader reads nothing else.
+A snapshot never changes, so its mounts need no lease. A session that began without a leader may read only its snapshot.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class SharedLeases:
         if (uplink := self._link.get()) is None:
             self._link.wait(partial(again, reported), stream)
             return True
-        # The leader does not know a session that began without it, so that session must not read live data.
+        # A local session began while there was no leader. The leader does not know the session, so it must not read live data.
         if is_local:
             stream.end(ATTACH_AGAIN)
             asyncio.get_running_loop().call_soon(again, reported)
@@ -95,8 +95,8 @@ class SharedLeases:
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:
                 inodes += footprint.find_all(self._txn, [ino])
-                # A missing inode was either removed, or is newer than this node's state. Any answer from the leader settles
-                # that, because it is delivered only after this node has caught up. `reported` means that one has arrived.
+                # A missing inode was either removed, or is newer than this node's state. To find out, ask the leader: its
+                # answer is delivered only after this node has caught up. `reported` is set on the retry after such an answer.
                 is_unknown = not inodes and not reported
             if kind == "lookup":
                 inodes.append(reads.lookup(self._txn, ino, message.name))

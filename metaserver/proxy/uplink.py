@@ -1,8 +1,8 @@
-"""A proxy's end of its link to one leadership.
+"""A proxy's end of its link to the leader. Each leadership gets a new link.
 
 Each frame from the leader is held until this node has applied the index that the frame carries. So by the time a mount gets an
-answer or a renewal, it has been sent the invalidations of all earlier changes. The link is trusted for as long as a mount
-trusts its stream.
+answer or a renewal, it has been sent the invalidations of all earlier changes. The link's lease is valid for TRUSTED_S after
+each renewal, like a mount's lease.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Answered = Callable[[link_pb2.LinkItem | None], None]
 
 ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has another leader; resume the session", stays=True)
 
-_RENEW_S: Final = 0.5  # less than LINK_AGE_S
+_RENEW_S: Final = 0.5  # must be less than LINK_AGE_S, or the link would not stay fresh (`is_fresh`)
 _HELD_BYTES_MAX: Final = 16 << 20  # beyond this, the link is not read
 _SHARED_MAX: Final = 1 << 18  # beyond this, the proxy forgets its oldest leases, and asks again if it needs them
 
@@ -53,7 +53,7 @@ class Uplink:
     def __init__(self, resources: ServerResources, link: ProxyLink, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
         self.link: Final = link
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
-        self.acknowledged_index = 0  # no mount at any node shows an older state
+        self.acknowledged_index = 0  # the mounts of all nodes have acknowledged the changes up to this index
         #: The shared leases, by inode. The value is the only session that may use the lease, or 0 if all may.
         self.shared: Final[BoundedMap[int, int]] = BoundedMap(_SHARED_MAX)
         self.alive: Final[set[int]] = set()  # sessions whose heartbeats travel with the next renewal
@@ -114,7 +114,7 @@ class Uplink:
         answered(item)
 
     def open(self, end: ChannelEnd) -> int:
-        """Return the number of a new channel. Its first item is `open`. The link must be open."""
+        """Register a new channel, and return its number. The caller then sends the channel's `open` item on the open link."""
         number = next(self._numbers)
         self._channels[number] = end
         return number
@@ -174,7 +174,7 @@ class Uplink:
 
 
 class CurrentLink:
-    """The link to whichever node leads, and the work that waits for one."""
+    """The link to the current leader, and the callbacks that wait while there is no link."""
 
     def __init__(self) -> None:
         self._uplink: Uplink | None = None

@@ -1,3 +1,5 @@
-"""A node's copy of the state: how entries get into the log (writes.py) and are applied (applier.py), when a read is current
-(read_barrier.py), and reports that need only the state, such as dumps. Nothing here knows sessions or streams.
+"""A node's copy of the state. Nothing here knows sessions or streams.
+
+This package proposes log entries (writes.py), applies them (applier.py), and decides when the state is current enough for a
+read (read_barrier.py). It also has the reports that need only the state, such as dumps.
 """

@@ -1,12 +1,13 @@
 """The replicated log's StateMachine: applies each log entry to the store.
 
-On the leader, the decoded operations come along as the hint, so that entries need not be decoded. When an entry fails in the
-same way on every replica, its writes are rolled back and it is applied again with the damaged volume in quarantine
+On the leader, each entry is accompanied by its decoded operations (the `hint`), so it need not be decoded again. When an entry
+fails in the same way on every replica, its writes are rolled back and it is applied again with the damaged volume in quarantine
 (core/quarantine.py). Any other exception stops the replicator, because the state cannot be trusted any more.
 
-Images and marks are views of the store between two entries (store/view.py) and do not block it. Installing an image builds
-the new state in another file, in a worker thread, and then replaces the old one in a single step on the event loop. Until then
-the old state answers queries. The replicator holds back entries meanwhile, and the checkpointer pauses.
+A *marker* is a log entry at which every node computes a digest of its state. These digests, and state images, are read from
+views of the store between two entries (store/view.py), so they do not block the store. Installing an image builds the new state
+in another file, in a worker thread, and then replaces the old state in a single step on the event loop. Until then the old
+state answers queries. The replicator holds back entries meanwhile, and the checkpointer pauses.
 
 The Raft layer does not know the store's exceptions, so those that leave the state unchanged are converted to OSError.
 """
@@ -258,8 +259,11 @@ class Applier:
         return self._marks.end_of(index)
 
     async def state_digest(self, index: int) -> StateDigest:
-        """The digest of the range at the marker `index`. Waits until the marker is applied and the digest is computed, so
-        use a deadline. Raises LookupError when there is no digest: no marker, too old, or the state was replaced meanwhile."""
+        """Return the digest of the key range at the marker `index`.
+
+        This waits until the marker is applied and the digest is computed, so use a deadline. Raises LookupError if the entry is
+        not a marker, if the marker is too old, or if the state was replaced meanwhile.
+        """
         return await self._marks.digest(index, self._store.index_applied)
 
     async def capture(self) -> StateCapture:
@@ -306,7 +310,8 @@ class Applier:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
             stop.set()
-            while not work.done():  # even if cancelled again: the thread must end before another one starts
+            # Keep waiting even if cancelled again, because this thread must exit before the next install starts another.
+            while not work.done():
                 with suppress(asyncio.CancelledError, Exception):
                     await asyncio.shield(work)
             if not work.cancelled() and work.exception() is None:

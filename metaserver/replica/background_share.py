@@ -27,7 +27,7 @@ SHARE_MAX: Final = 0.9
 BACKLOG_FULL: Final = 10_000
 #: Callers size their steps to take less than this.
 STEP_MAX_S: Final = 0.05
-#: The length of a step in `paced`. A walk needs no log entry, so longer steps would gain nothing.
+#: The length of a step in `paced`. These steps write no log entry, so longer ones would not save any overhead.
 WALK_S: Final = 0.002
 
 
@@ -44,7 +44,7 @@ class BackgroundShare:
         self._turn = asyncio.Lock()
         self._backlogs: list[int] = []  # the backlogs of the running step and of the waiting steps
         self._charged_s = 0.0  # the total CPU time charged so far
-        self._pause_until_s = -math.inf  # when the pause that the previous steps owe is over
+        self._pause_until_s = -math.inf  # the end of the pause that pays for the previous steps' CPU time
 
     @property
     def share(self) -> float:
@@ -92,6 +92,6 @@ class BackgroundShare:
         """Extend the pause to pay for `used_s` of CPU time."""
         used_s = max(used_s, 0.0)
         self._charged_s += used_s
-        # Time beyond STEP_MAX_S was spent on client requests that ran while the step was waiting.
+        # Cap the charge, because any time beyond STEP_MAX_S was spent on client requests that ran while the step was waiting.
         used_s = min(used_s, STEP_MAX_S)
         self._pause_until_s = max(self._pause_until_s, asyncio.get_running_loop().time() - used_s) + used_s / self.share

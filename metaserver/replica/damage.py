@@ -1,4 +1,7 @@
-"""Detects entries that reveal new damage. Such an entry may give a different result on an older copy of the state."""
+"""Detects log entries that reveal new damage in the state.
+
+Replaying such an entry on an older copy of the state may give a different result, so backups need a new base after it.
+"""
 
 from __future__ import annotations
 

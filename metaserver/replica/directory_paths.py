@@ -2,7 +2,8 @@
 
 An inode does not know its name, so a name is found by listing the parent directory. Each directory is listed once for all names
 needed from it, a page at a time, and the results are cached. The state may change meanwhile: a directory that is renamed or
-removed during the search may get an empty path. So does one that is too deep, because clients decide how deep a tree is.
+removed during the search may get an empty path. A very deep directory also gets an empty path, so that clients cannot make the
+search arbitrarily expensive.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ _REMOVED: Final = -1
 class DirectoryPaths:
     """Finds the paths of directories. Use an instance for one request only, because its cached names become stale.
 
-    After reading about `entries_max` directory entries, it searches only the beginning of each directory. Setting that limit
-    also lowers the maximum depth.
+    Once the instance has read about `entries_max` directory entries, it searches only the beginning of each directory. Passing
+    `entries_max` also lowers the maximum depth.
     """
 
     def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:

@@ -2,8 +2,9 @@
 
 It is a separate process because a walk over millions of inodes inside the server would block the interpreter for everything
 else. It needs nothing from the server: LMDB allows other processes to read, and a read transaction sees the state of one log
-index, regardless of later writes. LMDB cannot reuse the pages of that state meanwhile. A snapshot reads the same in every later
-state that has it, so its dump renews the transaction after each batch. A dump without a snapshot keeps one transaction.
+index, regardless of later writes. But LMDB cannot reuse pages while that transaction is open. So the dump of a snapshot renews
+its transaction after each batch, which is safe because a snapshot never changes. A dump without a snapshot must keep one
+transaction.
 
     python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER
 """
@@ -32,8 +33,8 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int = 0) -> Iterator[bytes]:
     """Yield the dump of the volume `name`, or of the tree at `path` in it.
 
-    A nonzero `number` selects a snapshot to dump, which must be of the volume's root or of that tree. Raises FsError,
-    StoreError, CorruptState, ValueError.
+    A nonzero `number` selects a snapshot to dump. The snapshot must have been taken of the volume's root or of the tree at
+    `path`. Raises FsError, StoreError, CorruptState, ValueError.
     """
     machine.require_format(store)
     volume = reads.volume_by_name(store, name)
@@ -49,7 +50,9 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
     root = reads.resolve(txn, top, subpath)
     header = tree_dump.header(store, volume, root, path=path, index=index, cluster_id=cluster_id, dump=uuid.uuid4().hex)
     header.now_ns = time.time_ns()
-    if number:  # the snapshot's inodes either still exist, or are saved under one of the volume's snapshots
+    # The snapshot may contain inodes that have been removed since. Those are saved under one of the volume's snapshots, so add
+    # all saved inodes to the upper bound.
+    if number:
         header.nodes_max += catalog.saved_inodes(store, volume.id)
     ancestors = list(barriers.walk_up(store, root.parent, volume.root)) if root.parent else []
     permissions = barriers.permissions_of(txn, root)

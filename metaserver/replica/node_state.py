@@ -40,7 +40,7 @@ class NodeState:
         return await self._replicator.propose_marker(payload)
 
     def end_of(self, index: int) -> bytes:
-        """The last key of the range at this marker; empty if it is not known."""
+        """Return the last key of the range that is digested at the marker `index`, or b"" if it is unknown."""
         return self._applier.end_of(index)
 
     async def digest(self, index: int) -> StateDigest:

@@ -1,9 +1,10 @@
 """Notifies observers of applied operations.
 
 While this node leads, its tables of sessions, open files and caches (leader/leader_state.py) must follow the state exactly. So
-they are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Proposals would
-not be sufficient: one whose outcome was reported as unknown may still be applied. A follower has observers only as a
-proxy. An exception in an observer stops the replicator like one in `apply`: the tables can no longer be trusted.
+they are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Updating them
+from the results of proposals would miss changes, because a proposal may still be applied after its outcome was reported as
+unknown. A follower has observers only while it serves as a proxy. An exception in an observer stops the replicator, because the
+tables can no longer be trusted.
 """
 
 from __future__ import annotations
@@ -45,8 +46,12 @@ class Observers:
         on_written: Sequence[Callable[[Entry, Sequence[bytes]], None]] = (),
         on_damage: Callable[[int], None] = lambda index: None,
     ) -> None:
-        """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position. `on_written` gets an entry
-        and its writes (core/chain.py), before the handlers run. `on_damage` gets the index of an entry that shows damage."""
+        """Register the observers, and these optional callbacks:
+
+        - `on_costly` receives an entry's items, and the CPU seconds of each costly item by its position.
+        - `on_written` receives an entry and its writes (core/chain.py), before the handlers run.
+        - `on_damage` receives the index of an entry that reveals damage.
+        """
         self.on_damage = on_damage
         self.on_written = on_written
         self.on_costly = on_costly

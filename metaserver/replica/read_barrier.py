@@ -1,9 +1,10 @@
 """Waits until the state includes everything acknowledged so far, which a linearizable read in a cluster requires.
 
-A confirmation (ReadIndex) costs a round trip to a majority. So all waiters that arrive in one iteration of the event loop share
-one, and those that arrive while `ROUNDS_MAX` are in progress share the next. A waiter never joins a round that began before it,
-because that round's index may be older than an answer which the waiter has seen. Waiters are callbacks instead of tasks, as in
-writes.py. A round takes at most `wait_max_s`; after that, its waiters get NoQuorum.
+Confirming this (Raft's ReadIndex) costs a round trip to a majority, called a *round*. So all waiters that arrive in one
+iteration of the event loop share a round. While `ROUNDS_MAX` rounds are in progress, new waiters share the next round. A waiter
+never joins a round that has already begun, because that round's index may be older than an answer that the waiter has seen.
+Waiters are callbacks instead of tasks, as in writes.py. A round takes at most `wait_max_s`; after that, its waiters get
+NoQuorum.
 """
 
 from __future__ import annotations
@@ -85,7 +86,8 @@ class Barrier:
 
     def _start(self) -> None:
         self._scheduled = False
-        # Close the list before the round starts. A waiter that joined later could miss a write acknowledged in between.
+        # Fix the round's waiters before it starts. A waiter that joined later could miss a write that was acknowledged in
+        # between.
         waiting, self._waiting = self._waiting, []
         if self._closed is not None:
             self._notify(waiting, self._closed)

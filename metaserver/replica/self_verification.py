@@ -1,9 +1,10 @@
 """Continuous comparison of the nodes' states, one range of keys after the other.
 
 The chain digest, which is compared with every acknowledgement, detects a node that computed a different result. It does not
-detect a value that was damaged on disk. So the leader logs markers that name a range (store/marks.py). Every node digests the
-range at the marker, in small steps of a worker thread, and reports the digest to the leader. A node that differs from a
-majority of the voters stops permanently (raft/consensus/state_reports.py and raft/offline/diverged.py).
+detect a value that was damaged on disk. So the leader logs *markers*: entries that name a range of keys (store/marks.py). Every
+node digests that range as of the marker's index, in small steps of a worker thread, and reports the digest to the leader. A
+node that differs from a majority of the voters stops permanently (raft/consensus/state_reports.py and
+raft/offline/diverged.py).
 
 The ranges are spread so that a pass over the state takes `interval_s`, or longer if the nodes would be busy for more than a
 fifth of the time. Every node sees the markers, so a new leader continues the pass.

@@ -37,7 +37,7 @@ from keelfs.protos import admin_pb2
 #: The number of keys and slices per piece. A piece may exceed this by the slices of one chunk. An empty piece shows that the
 #: scan is still making progress.
 PIECE_ITEMS: Final = 1 << 16
-#: The prefixes of the keys that can refer to slices.
+#: The prefixes of the keys that can refer to slices: live chunks, and the versions that are saved for snapshots.
 OWNERS: Final = (keys.CHUNK, keys.VERSION)
 
 _RENEW_KEYS: Final = 4096
@@ -46,11 +46,14 @@ _RENEW_KEYS: Final = 4096
 def pieces(
     view: ReadTxn, index: int, *, copies: bool = False, owners: Iterable[Pair] | None = None
 ) -> Iterator[admin_pb2.SlicesInUsePiece]:
-    """Yield the list in pieces. The last piece has `end` set.
+    """Yield the list of slices in use, in pieces. The last piece has `end` set.
 
-    With `copies`, the pieces include sizes, and the volumes of the slices that a mirror's store should have. `owners` replaces
-    the scan of the OWNERS prefixes, and may advance `view` to newer states while it is read. The allocations and the delete
-    queue are read afterwards, so that the whole list is valid for the final state. Raises CorruptState, StoreError.
+    With `copies`, the list is for copying data to a mirror's store. It then includes each slice's size and volume. The volume
+    is 0 if the slice is not to be copied.
+
+    If `owners` is given, its pairs are used instead of a scan of the OWNERS prefixes. Iterating over it may advance `view` to
+    newer states. The allocations and the delete queue are read afterwards, so that the whole list is valid for the final state.
+    Raises CorruptState, StoreError.
     """
     next_slice, next_ino = (counter(view, key) for key in (keys.NEXT_SLICE, keys.NEXT_INO))
     new_piece = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=next_slice, next_ino=next_ino)
@@ -95,8 +98,9 @@ def _owners(view: ReadTxn) -> Iterator[Pair]:
 def scan_with_renewals(store: LmdbStore, spool_path: Path) -> Iterator[Pair]:
     """Yield all pairs under OWNERS in the final state of `store`, along with some from older and newer states.
 
-    The read transaction is renewed regularly, because a long one would make the file grow. A slice can therefore move to a key
-    that the scan has already passed. Such keys are read from the spool at `spool_path`.
+    The read transaction is renewed regularly, because a long one would make the LMDB file grow. A slice can therefore move to a
+    key that the scan has already passed. Such keys are read from the file at `spool_path`, to which the server copies the pairs
+    that its checkpoints write meanwhile (store/spool.py).
     """
     for count, pair in enumerate(_owners(Paged(store)), 1):
         yield pair
@@ -121,7 +125,9 @@ def _require_no_quarantine(view: ReadTxn) -> None:
 
 def _output(mode: str, store: LmdbStore) -> Iterator[bytes]:
     _require_no_quarantine(store)
-    copies = mode == "copies"  # a mirror reports the index up to which it has all data, so it needs exactly one state
+    # A listing for a mirror's copying does not renew its transaction. The mirror reports the index up to which it has all data,
+    # so the list must describe exactly one state.
+    copies = mode == "copies"
     for piece in pieces(store, store.index, copies=copies, owners=None if copies else scan_with_renewals(store, Path(mode))):
         _require_no_quarantine(store)
         yield state_reader.framed(piece.SerializeToString())

@@ -1,4 +1,4 @@
-"""Applies one entry, in several steps of the event loop if its operations turn out to be costly, and measures them.
+"""Applies one log entry, and measures the CPU time of its operations. A costly entry takes several steps of the event loop.
 
 Readers must never see a partly applied entry. So at the first pause, the entry's writes move from the store to a buffer, which
 also takes its later writes. The last step copies the buffer to the store. The state and its digest do not depend on where a
@@ -119,8 +119,8 @@ class Application:
         if count and perf_counter() - self._began_s > ORDINARY_S * count + STEP_S / 4:
             rest_s = (WATCHDOG.cpu_s() - self._began_cpu_s - sum(costs.values())) / count
             if count > 1:
-                # The cap is high enough for pacing, and keeps a client from being refused for a cost that another client
-                # caused.
+                # Cap each operation's part, so that no client is refused for a stall that another client caused. The cap is
+                # still high enough to trigger pacing (limits/throttle.py).
                 rest_s = min(rest_s, STEP_S)
             if rest_s > ORDINARY_S:
                 costs.update({position: costs.get(position, 0.0) + rest_s for position in range(count)})

@@ -1,11 +1,12 @@
 """Walks through a volume, or part of one, and produces the messages of a dump. The state must not change meanwhile.
 
-The walk is depth-first, so memory is needed only for the current path, for files with several names, and for slices with
-several owners. Entries are in the order of their cookies, which a listing of the loaded volume keeps. Orphans, sessions, locks
+The walk is depth-first, so memory is needed only for the current path, for hard-linked files, and for shared slices. Entries
+are dumped in the order of their readdir cookies, so the loaded volume lists them in the same order. Orphans, sessions, locks
 and the delete queue are not dumped.
 
-The trash comes last. Each removed file refers to the directory from which it was removed. That directory usually has its number
-by then. If it is in the trash as well, it may come later, so a first pass assigns the numbers in the trash.
+A dump numbers the inodes in the order of the walk. The trash comes last, and each removed file refers to its former directory
+by such a number. That directory may be in the trash too, and come later than the file. So the trash is walked twice, and the
+first pass only assigns the numbers.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _DIGESTS_BYTES_MAX: Final = 2 << 20
 
 _DIR: Final = 4
 _ONE_EXTENT: Final = 1 + extents.RECORD_BYTES
-_INLINE_AT: Final = 1 + 20  # the highest bit of an extent's last field
+_INLINE_AT: Final = 1 + 20  # the offset of the byte whose highest bit marks a chunk's first extent as inline
 
 
 def header(txn: ReadTxn, volume: Volume, root: Inode, *, path: bytes, index: int, cluster_id: str, dump: str) -> Header:
@@ -81,7 +82,7 @@ class _Directory(NamedTuple):
     """A directory on the current path."""
 
     number: int
-    holds_removed: bool  # an owner's directory in the trash
+    holds_removed: bool  # whether this is a user's directory in the trash
     entries: Iterator[tuple[bytes, bytes]]
 
 
@@ -139,7 +140,8 @@ class TreeWalk:
         self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
         self._size = 0
-        self._origins: dict[int, int] = {}  # directories from which something was removed -> 1 + their numbers, 0 = gone
+        # The former directories of the files in the trash: inode -> 1 + its number in the dump, or 0 if the directory is gone.
+        self._origins: dict[int, int] = {}
         self.end = End()
 
     def batches(self) -> Iterator[Batch]:
@@ -154,7 +156,9 @@ class TreeWalk:
                 yield Batch(owners=owner_batch)
 
     def _owners(self) -> Iterator[Owner]:
-        """Yield the owners with limits of their own, then the default limits, then the owners that inherited those."""
+        """Yield the user and group quotas: explicit limits first, then the default limits, then the accounts that inherit the
+        default.
+        """
         txn, volume = self._txn, self._root.volume
         for kind in (keys.USER, keys.GROUP):
             group = kind == keys.GROUP

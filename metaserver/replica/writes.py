@@ -7,15 +7,15 @@ Rules
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
  - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`overtakes`) go
-   first in the next entry, and their work is not estimated. With `can_wait`, they wait briefly for another entry to join before
-   they get their own.
+   first in the next entry, and their work is not estimated. With `can_wait`, they wait briefly to share an entry with other
+   operations.
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
- - An operation that is newer than the format of the state is refused with ENOSYS: a member may not know it.
+ - An operation that needs a newer format than the state has is refused with ENOSYS, because some nodes may not support it.
  - An operation that is sent again may have taken effect already. It is never refused here, so that it gets its first result.
- - A refusal because of damage is returned only after a majority is known to have the same damage. If only this node has it, the
-   node stops before that, and the operation has taken effect on the others.
+ - A refusal because of damage is returned only after a majority is known to have the same damage. If only this node is damaged,
+   the operation has succeeded on the other nodes, and this node stops before it returns the refusal.
  - There is one object per leadership (leader/elected_state.py). After `end` nothing more is submitted.
 """
 
@@ -55,8 +55,8 @@ Done = Callable[[Result | ReplicationError], None]
 
 #: For this long after space has run short, write-back changes are still accepted: a lease period plus a margin.
 RECALLED_S: Final = 10.0
-#: If a change's estimated work exceeds the length of its lists by this much, `work_of` makes a full estimate for every change
-#: of that volume during the next _COSTLY_S.
+#: A change is costly if its estimated work exceeds the number of its list elements by _COSTLY_WORK. For the next _COSTLY_S,
+#: `work_of` then makes a full estimate for every change of that volume.
 _COSTLY_WORK: Final = 32
 _COSTLY_S: Final = 60.0
 _DAMAGE_CHECK_S: Final = 0.02
@@ -101,9 +101,9 @@ def _size(waiting: _QueuedOp) -> int:
 def _by_volume(batch: list[_QueuedOp], is_late: Callable[[int], bool]) -> list[tuple[int, list[_QueuedOp]]]:
     """Split a batch into entries of one volume each, keeping the order within a volume. Returns (volume, operations) pairs.
 
-    A step that may freeze a volume gets an entry of its own, because the state machine and the observers check only once per
-    entry whether the volume is frozen. If a session has a late change in an entry, or has lost its leases, no other session's
-    change follows in that entry (core/data/late_writes.py).
+    A LeaveVolume operation may freeze its volume. It gets an entry of its own, because the state machine and the observers
+    check only once per entry whether the volume is frozen. If a session has a late change in an entry, or has lost its leases,
+    no other session's change follows in that entry (core/data/late_writes.py).
     """
     entries: list[tuple[int, list[_QueuedOp]]] = []
     parts: dict[int, list[_QueuedOp]] = {}
@@ -153,9 +153,10 @@ def _join(batches: Iterable[MutableSequence[_QueuedOp]], session: int, seq: int,
 class WriteLimits(NamedTuple):
     entry_items: int = 1024
     entry_bytes: int = 4 << 20
-    entries_in_progress: int = 1  # logged and not answered yet; more operations wait and share the next entry
+    # The limit on entries that are logged but not answered. At the limit, further operations wait and share the next entry.
+    entries_in_progress: int = 1
     queue_items: int = 16384
-    defer_s: float = 0.02  # how long background operations wait for an entry to join
+    defer_s: float = 0.02  # how long a background operation waits to share an entry with others
     shared_s: float = 10.0  # how long a refusal because of damage waits for `majority_agrees`
 
 
@@ -226,7 +227,9 @@ class Writes:
         self._answered = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
-        self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
+        # Whether operations may still save old values for snapshots. It is False once snapshots have used up their part of the
+        # reserved disk space (background/snapshot_space.py).
+        self.may_save = True
         self.reserved = 0.0  # the part of the log's capacity that is kept for background operations (background_share.py)
         self._stopping = False
         self._ended = False
@@ -291,8 +294,11 @@ class Writes:
     def submit(
         self, item: Item, request: bytes | None, done: Done, volume: int = volumes.CLUSTER, *, overtakes: bool = False
     ) -> None:
-        """Log and apply one operation. `done` is called once, possibly within this call (a refusal). `request` is the client's
-        request from which `item.op` was decoded, None for the service's own operations. `volume` is the session's."""
+        """Log and apply one operation, and call `done` once with the outcome. A refusal may call `done` before this returns.
+
+        `request` is the client's request from which `item.op` was decoded, or None for the service's own operations. `volume`
+        is the volume of the client's session.
+        """
         if self._stopping:
             done(NotLeader(None) if self._ended else Stopped("the server is stopping"))
             return
@@ -318,12 +324,14 @@ class Writes:
     async def call(self, op: ops.Op, *, overtakes: bool = False, can_wait: bool = False, by: str = "") -> Result:
         """Log and apply one of the service's own operations, and return its result.
 
-        With `can_wait`, the operation waits briefly for an entry to join. `by` is the identity that requested it. Raises
-        ReplicationError if it was not logged or its outcome is unknown.
+        With `can_wait`, the operation waits briefly to share an entry with other operations. `by` is the identity that
+        requested the operation. Raises ReplicationError if the operation was not logged or its outcome is unknown.
         """
         try:
             volume = machine.volume_of(self._txn, op)
-        except CorruptState as damage:  # an entry without a volume would stop every node
+        # Refuse the operation instead of logging it without a volume. Such an entry could not be quarantined, so its failure
+        # would stop every node.
+        except CorruptState as damage:
             return Result(errno.EIO, f"the operation needs damaged metadata: {damage}")
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         waiting = _QueuedOp(Item(0, 0, 0, op, 0, by), None, partial(settle, future), volume)
@@ -351,8 +359,11 @@ class Writes:
             await self._answered.wait()
 
     async def drain(self) -> None:
-        """Log nothing until no entry is in progress. If the caller then submits an operation with `overtakes` at once, only
-        background operations can change the state before it is applied."""
+        """Stop submitting entries, and wait until all entries in progress are answered.
+
+        The caller can then read the state and, without awaiting anything, submit an operation with `overtakes`. Only other
+        background operations can change the state before that operation is applied.
+        """
         self._draining += 1
         try:
             await self.wait_for_answers()
@@ -450,8 +461,8 @@ class Writes:
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
-            # A single voter applies an entry as soon as it is flushed. After a long estimate, that would block the event loop
-            # for too long, so the sync starts in the loop's next iteration instead.
+            # On a single voter, `flush` applies the entry immediately. If the batch has much work, estimating and applying it
+            # in one step would block the event loop for too long, so the sync is left to the loop's next iteration.
             if work is None or work.units < WORK_MAX:
                 self._replicator.flush()
         except Exception as error:
@@ -461,8 +472,8 @@ class Writes:
         """Dequeue the next batch of operations, and return it with its estimated work.
 
         The batch has as many operations as fit, and at least one if no entry is in progress. The limits on items and bytes
-        apply to each entry, while the limit on work includes the entries in progress. The work of a single operation is None:
-        it is estimated only if another operation follows.
+        apply to each entry, while the limit on work includes the entries in progress. For a lone operation, the returned work
+        is None: it is estimated later, and only if another operation follows.
         """
         queue, limits = self._queue, self._limits
         next_batch, self._deferred = self._deferred, []
@@ -488,8 +499,9 @@ class Writes:
     def _submit_entry(self, number: int, volume: int, batch: list[_QueuedOp]) -> None:
         if volume != self._last_volume:
             self._last_volume, self._switched = volume, number
-        # The log may still refuse the entry that switched to this volume. Until that entry is answered, its successors carry
-        # the flag too, or the log could change volumes without a flagged entry.
+        # `switched` flags an entry whose predecessor may belong to another volume. The log may still refuse the first entry of
+        # this volume. So until that entry is answered, its successors are flagged too. Otherwise the log could change volumes
+        # without a flagged entry.
         switched = self._switched in self._in_progress
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
         payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns)
@@ -506,7 +518,8 @@ class Writes:
             return  # this node no longer leads, and the callers already have an error
         self._progress_s = self._clock()
         if isinstance(outcome, ReplicationError):
-            self._last_volume = -1  # this entry may not be in the log, and it may be the one that switched to its volume
+            # The failed entry may or may not be in the log, so the volume of the log's last entry is now unknown.
+            self._last_volume = -1
         try:
             if isinstance(outcome, Refused):
                 self._refuse(batch, outcome)

@@ -1,7 +1,8 @@
-"""Explains the size of a volume's objects from one state of the metadata, without asking the store.
+"""Breaks down the size of a volume's objects by category (BucketPart), from one state of the metadata alone.
 
-Each slice is counted once, when all its owners have been seen. Each of its bytes goes to the first BucketPart that has an
-extent there, and within a part to the file with the lowest inode number. Bytes without an extent are dead.
+The *owners* of a slice are the live and saved chunks that refer to it. Each slice is counted once, when all its owners have
+been seen. If several extents cover a byte, the byte counts toward the first of their categories, and within a category toward
+the file with the lowest inode number. Bytes that no extent covers are dead.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from keelfs.objects import block
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import scan_pb2
 
-#: A slice stays in memory until its last owner is seen. If the shared slices have more owners than this, they are divided among
-#: several passes.
+#: A slice stays in memory until its last owner is seen. To bound that memory, the slices are divided among several passes if
+#: all shared slices together have more owners than this.
 PASS_OWNERS: Final = 1_000_000
 _STEP_KEYS: Final = 50_000
 _PARTS: Final = tuple(BucketPart)
@@ -70,7 +71,7 @@ class BucketSurvey:
         self._classes = StoreClasses.of(volume.settings_json)
         self._part_below = lru_cache(1 << 16)(self._find_part_below)
         self._waiting: dict[int, _Slice] = {}
-        # By owner, part and class.
+        # Both tables are keyed by (user or group, BucketPart, storage class).
         self._bytes: defaultdict[tuple[bytes, str, str], int] = defaultdict(int)
         self._costs: defaultdict[tuple[bytes, str, str], float] = defaultdict(float)
 
@@ -129,14 +130,15 @@ class BucketSurvey:
             return inode, min(parts, key=_PARTS.index, default=BucketPart.DELETING)
         if (file_history := history.find(txn, ino)) is None or file_history.volume != volume:
             return None
-        # A saved version belongs to the snapshots with numbers above the key's previous version, up to its own number.
+        # A saved version is visible in the snapshots `first` to `last`: after the key's previous version, and up to the number
+        # of this version.
         first = keys.of_version(previous)[1] + 1 if previous[:-8] == key[:-8] else 0
         last = keys.of_version(key)[1]
         spans = [span._replace(first=max(span.first, first), last=min(span.last, last)) for span in file_history.spans]
         scopes = {catalog.load_known(txn, volume, n).scope for span in spans if (n := history.newest_in(txn, volume, span))}
         saved = history.version_for(txn, keys.inode(ino), last)
         inode = codec.decode_inode(ino, saved[1].value) if saved and saved[1].value else find(txn, ino)
-        if inode is None:  # the removal of the snapshot has dropped it already
+        if inode is None:  # the snapshot is being removed, and its saved inode is gone already
             inode = Inode._make([0] * len(Inode._fields))
         if Scope.USER in scopes:
             return inode, BucketPart.SNAPSHOTS
@@ -165,7 +167,7 @@ class BucketSurvey:
 
     def _count(self, number: int, slice_: _Slice) -> None:
         uses = sorted(slice_.uses)
-        first_owner = uses[0].name  # is charged for the bytes that no extent covers
+        first_owner = uses[0].name  # this user or group is charged for the bytes that no extent covers
         if slice_.inline or not self._names.place(number)[0].owned:
             self._bytes[first_owner, BucketPart.INLINE if slice_.inline else BucketPart.BORROWED, ""] += slice_.size
             return
@@ -192,7 +194,10 @@ class BucketSurvey:
 
 
 def _cover(edges: list[int], start: int, end: int) -> int:
-    """Add a range to the sorted starts and ends of disjoint ranges. Returns how many of its bytes are new."""
+    """Merge the range [start, end) into `edges`, and return how many of its bytes were not covered before.
+
+    `edges` is a sorted list of the starts and ends of disjoint ranges.
+    """
     low, high = bisect_left(edges, start), bisect_right(edges, end)
     points = [start, *edges[low:high], end]
     edges[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])

@@ -153,7 +153,7 @@ class _Tally:
         self._ages = sorted(AGES_DAYS, reverse=True)
         self._limits_ns = [order.now_ns - days * DAY_NS for days in self._ages[:-1]]
         self._linked: defaultdict[int, int] = defaultdict(int)  # a bit for each inode with several names that was counted
-        # By owner or directory, index of the age, and class: bytes and files.
+        # (user, group or directory; index in `_ages`; storage class) -> [bytes, files]
         self._sums: defaultdict[tuple[int | bytes, int, str], list[int]] = defaultdict(lambda: [0, 0])
 
     def add(self, batch: FileBatch) -> None:

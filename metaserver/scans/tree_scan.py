@@ -35,7 +35,7 @@ class FileBatch(NamedTuple):
     """Consecutive entries of a directory that are not directories. `listed` has the values of their listing keys."""
 
     directory: WalkedDirectory
-    branch: bytes  # the top's subdirectory that they are below; "." for the top itself
+    branch: bytes  # the first-level subdirectory that contains these files, or "." at the top
     listed: list[bytes]
 
 
@@ -47,7 +47,7 @@ class _Level:
 
 
 class TreeScan:
-    """Yields the files that the order's caller could list and stat. Raises FsError, CorruptState."""
+    """Yields the files that the user who requested the scan could list and stat. Raises FsError, CorruptState."""
 
     def __init__(self, store: LmdbStore, order: scan_pb2.ScanOrder) -> None:
         self._store = store
@@ -112,7 +112,9 @@ class TreeScan:
         if position[0] != order.top or store.get(keys.inode(order.top)) is None:
             raise FsError(errno.ESTALE, "the directory was removed or replaced meanwhile")
         top = reads.getattr(store, order.top)
-        load_volume(store, top.volume)  # a volume that is destroyed, or has moved away, loses its keys step by step
+        # This raises if the volume was destroyed or has moved to another Raft group. Its keys are then deleted gradually, so
+        # the scan would see only a part of the tree.
+        load_volume(store, top.volume)
         if order.grant_json:
             self._subtree = Subtree(store, grant.decode(order.grant_json), reads.getattr(store, order.grant_top))
             if not (self._subtree.may_enter(top.ino) and self._subtree.permits(top, READ | EXEC)):

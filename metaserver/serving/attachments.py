@@ -52,7 +52,9 @@ ATTACHING_MAX: Final = 512
 _RESUME_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the approximate time that a TLS handshake and an attach cost the leader
 _GATHER_S: Final = 0.1  # in a crowd, the attaches within this interval share one log entry and one round of Raft messages
-_STAMPS_MAX: Final = 50_000  # a mount drops the pages of further open files
+# The limit on the open files whose versions an attach confirms (`watch_open_files`). The mount drops the cached pages of any
+# further open files.
+_STAMPS_MAX: Final = 50_000
 _SPELLINGS_MAX: Final = 4  # how many names with `@` in a path are tried as snapshots
 _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
 _GONE_BACK: Final = Ending(End.NOT_FOUND, "gone-back", "the servers have an older state than this client has seen")
@@ -135,7 +137,8 @@ class Attachments:
             on_error=on_error,
             guard=self._permits.guard(permit, session.id),
             barrier=(forwarded and forwarded.barrier) or self._role.barrier,
-            time=resources.time if forwarded is None else None,  # otherwise files get the source's time
+            # A forwarded session gets the time from its source or leader instead.
+            time=resources.time if forwarded is None else None,
             position=resources.position if attach.relayed else None,
         )
         stream.process = attach.process
@@ -144,8 +147,8 @@ class Attachments:
         stream.acknowledges = wants_cache and not stream.is_uncached
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
-        # Cached opens are unsafe at a mirror, whose changes do not wait for mounts, and under a grant with a list of users,
-        # where only the server can check an open.
+        # Cached opens are unsafe in two cases. At a mirror, changes do not wait for the mounts. Under a grant with a list of
+        # users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(resources.store) is None
         stream.keeps_pages = wants_cache and bool(attach.open_inodes) and not stream.snapshot
         session.permit = permit
@@ -192,10 +195,10 @@ class Attachments:
         self._role.join(stream, accepted.forwarded)
 
     async def watch_open_files(self, stream: Stream, open_inodes: Sequence[int], leader_stamps: bytes | None) -> None:
-        """Add watches on a connected stream's open files, and put the stamps of their versions into `attached`.
+        """Add watches on a connected stream's open files, and put a stamp of each file into `attached`.
 
-        The client keeps the cached pages of a file only if its stamp matches. A proxy passes on only those `leader_stamps` that
-        its own state confirms.
+        A stamp is derived from the file's version and ctime. The client keeps the cached pages of a file only if the stamp
+        matches its cached copy. A proxy passes on only those `leader_stamps` that its own state confirms.
         """
         stamps, guard = bytearray(), stream.guard
         allowed = None if leader_stamps is None else set(STAMPED.iter_unpack(leader_stamps))
@@ -227,12 +230,13 @@ class Attachments:
             is_this_cluster = False
         if not is_this_cluster:
             raise AttachRefused(_OTHER_CLUSTER)
-        attach.ClearField("cluster")  # a mirror keeps the attach, and its source may change
+        # Clear the field, because a mirror keeps this attach for its source, which may later be a different cluster.
+        attach.ClearField("cluster")
 
     async def _admit(
         self, attach: meta_pb2.Attach, caller: RemoteCaller, connected: RemoteCaller, *, is_small: bool
     ) -> AcceptedClient:
-        """Attach within the limits of the caller's identity, and in its turn."""
+        """Check the limits of the caller's identity, wait for that identity's turn (session/turns.py), and attach."""
         policy = self._permits.policy
         if b"@" in attach.subdir and caller.delegation is None:
             attach.subdir = await self._expand_snapshot_path(attach, caller)
@@ -350,8 +354,9 @@ class Attachments:
             session.changed_subtree = True
         guard = self._permits.guard(permit, session.id)
         if lost_changes.has_gone_back(self._txn, attach, guard):
-            # The client would otherwise write after data that is lost, and rely on locks that the state does not have. The
-            # fence keeps it out even if the log has no space to close the session.
+            # The state has lost changes that this client has seen, so close the session. Otherwise the client would write on
+            # top of lost data, and rely on locks that the state does not have. `fenced` prevents a resume even if the log has
+            # no space for the close.
             session.fenced = True
             await self._sessions.close(session, expired=True)
             raise AttachRefused(_GONE_BACK)

@@ -1,8 +1,9 @@
 """Checks the changes that clients send, submits them to the write queue, and answers them when their entry is applied.
 
 A change takes effect exactly once, and its client gets the same result however often it resends the change. So the checks
-refuse only the first copy. A resent copy that exceeds a limit is logged anyway, so that the observers see it. A resent copy
-that the guard refuses is never logged; `LoggedChanges.refuse` answers it with the result of the first copy.
+refuse only the first copy. A resent copy that exceeds a limit is logged anyway, so that the leader's tables see it applied
+(replica/observers.py). A resent copy that the guard refuses is never logged; `LoggedChanges.refuse` answers it with the result
+of the first copy.
 """
 
 from __future__ import annotations
@@ -61,11 +62,13 @@ from keelfs.raft.errors import ReplicationError
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
-#: The streams of one identity share this many results. Each gets at least RESULTS_MIN, twice what a mount has in flight.
+#: The limit on unacknowledged results of one identity, which is divided among its streams. Each stream gets at least
+#: RESULTS_MIN, which is twice what a mount has in flight.
 IDENTITY_RESULTS_MAX: Final = 1 << 22
 RESULTS_MIN: Final = 8192
-#: A change weighs 1 in its identity's share. It weighs 1 more for every UNIT_BYTES bytes, for every _UNIT_GROUPS supplementary
-#: groups (which take about as many bytes when decoded), and for every _UNIT_WORK units of work (an upper estimate).
+#: The weight with which a change counts toward its identity's share of the write queue. It is 1, plus 1 for every UNIT_BYTES
+#: bytes, every _UNIT_GROUPS supplementary groups, and every _UNIT_WORK units of estimated work. _UNIT_GROUPS groups take about
+#: UNIT_BYTES when decoded.
 UNIT_BYTES: Final = 8192
 _UNIT_GROUPS: Final = 256
 _UNIT_WORK: Final = 2
@@ -88,8 +91,8 @@ def _answer_without_logging(stream: Stream, request: meta_pb2.Request, answer: R
         wire.encode_error(stream.frame, request.id, answer)
     else:
         wire.encode_result(stream.frame, request.id, request.WhichOneof("op") or "", answer)
-        # Without this flag, the client would list the seq when it resumes. If the state has no result for it, that would look
-        # like a rollback (lost_changes.py).
+        # Without this flag, the client would report the seq as logged when it resumes its session. The state may have no result
+        # for that seq, which would look like a rollback (lost_changes.py).
         stream.frame.responses[-1].unlogged = not answer.errno
 
 
@@ -266,8 +269,8 @@ class LoggedChanges:
         # overwrite what another mount has done since (invariant L4).
         if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:
             return conflict
-        # Write-back changes are exempt. An entry named `.snapshots` in a journal is older than the directory's snapshots, and
-        # hides them.
+        # Write-back changes, which have `at_ns`, skip this check. If a journal uses the name `.snapshots`, it means an ordinary
+        # entry that predates the directory's snapshots and hides them.
         if not item.at_ns and read_only.may_concern(op) and (result := _answer_in_snapshot(self.queries, session, op)):
             return result
         if machine.OPS[type(op)].opens:
@@ -285,7 +288,7 @@ class LoggedChanges:
     def _submit(
         self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes, item: Item
     ) -> None:
-        """Charge a change to its lane, and queue it for the log."""
+        """Charge a change to its stream's lane (session/turns.py), and queue it for the log."""
         op = item.op
         # A change that no lease covers is registered until it is answered. Otherwise another mount could get a lease with a
         # copy of the directory that lacks this change.
@@ -332,7 +335,8 @@ class LoggedChanges:
         self.admission.end(item.session, item.seq)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
-        # Settle reports the change of an earlier attempt, so it waits for that attempt's invalidations.
+        # Settle can return the success of an earlier attempt, so its answer must wait for that attempt's invalidations. The
+        # result then has the attempt's session in `first`, and its seq in `count`.
         author, seq = (outcome.first, outcome.count) if type(item.op) is Settle and outcome.inode else (item.session, item.seq)
         if not self.acknowledgements.is_unacknowledged(author, seq):
             self._return_result(stream, request_id, item, outcome)
@@ -342,8 +346,9 @@ class LoggedChanges:
             if may_reveal and not item.at_ns and not changes_data(item.op):
                 hold_last_answer(self.acknowledgements, self.queries.txn, stream, item.op)
         elif changes_data(item.op) or type(item.op) is CompactChunk:
-            # Until it has this answer, the mount may hold pages that an invalidation requires it to drop. If the answer waited,
-            # two mounts that write one file could each wait for the other's acknowledgement.
+            # Answer at once. Until the mount has this answer, it may be unable to drop the file's pages, and so to acknowledge
+            # another mount's invalidation. If the answer waited, two mounts that write one file could each wait for the other's
+            # acknowledgement.
             self._return_result(stream, request_id, item, outcome)
             stream.frame.responses[-1].unacknowledged = True
         else:

@@ -81,7 +81,10 @@ def _note_reads(txn: ReadTxn, stream: Stream, message: pb.NoteReads) -> None:
 
 
 def _change(kind: str, txn: ReadTxn, _: Stream, message: Any) -> None:
-    """Make the usual reads of a change. The applier prefetches any others, but that delays later changes and reads too."""
+    """Probe a change by making the reads that most changes need.
+
+    The applier prefetches any pages that this misses, but later changes and reads must wait meanwhile.
+    """
     for parent, name in footprint.names(kind, message):
         txn.get(keys.dentry(parent, name[:NAME_MAX]))
     entry_inos: list[int] = [entry.ino for entry in footprint.entries(txn, kind, message)]
@@ -152,7 +155,8 @@ class ColdRequests:
 
         if kind != "readdir":
             return self.prefetcher.would_block(read)
-        # Thousands of mounts share one encoded page (listing_pages.py), so they must share this work too.
+        # Thousands of mounts may request the same listing. They share its encoded answer (listing_pages.py), so they share this
+        # probe too, instead of each reading the directory.
         listing = _listing_of(stream, request)
         if time.monotonic() < self._resident_until_s.get(listing, 0):
             return False

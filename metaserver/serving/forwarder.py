@@ -1,4 +1,4 @@
-"""The role of a proxy or a mirror (role.py): it forwards to the owner of a session whatever it cannot answer itself."""
+"""The role of a proxy or a mirror (role.py): requests that it cannot answer are forwarded to the leader or the source."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Holds back an answer that shows a change, until no other mount shows the state before it (invariant L12).
 
-Otherwise a program could see a marker file and notify a program on another mount, which then fails to find the file. The answer
-is computed at once and held unchanged. Retrying the request instead would never finish for a file that keeps changing.
+Otherwise a program could see a new file and notify a program on another mount, which then fails to find the file. The answer is
+computed at once and held unchanged. Retrying the request instead would never finish for a file that keeps changing.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class PendingChanges(Protocol):
 
 
 def subjects_of(message: Any, response: meta_pb2.Response) -> list[Subject]:
-    """Return the subjects whose state an answer may reveal. `message` is a read, or an operation that changed nothing."""
+    """Return the subjects (names, listings and attributes) whose state an answer may reveal.
+
+    `message` is a read, or an operation that changed nothing.
+    """
     subjects = [(int.from_bytes(response.attr[:8], "little"), ATTRIBUTES)] if response.attr else []
     if ino := getattr(message, "ino", 0):
         subjects.append((ino, LISTING if isinstance(message, meta_pb2.ReadDir) else ATTRIBUTES))
@@ -48,7 +51,7 @@ def subjects_of(message: Any, response: meta_pb2.Response) -> list[Subject]:
 
 
 def hold_last_answer(changes: PendingChanges, txn: ReadTxn, stream: Stream, message: Any) -> bool:
-    """Take the last answer out of the stream's frame if it has to wait, and return whether it does."""
+    """Hold back the last answer in the stream's frame if it shows an unacknowledged change. Returns whether it was held."""
     responses = stream.frame.responses
     subjects = subjects_of(message, responses[-1])
     if not changes.is_pending(subjects) or (responses[-1].errno and _names_other_volume(txn, stream, subjects)):

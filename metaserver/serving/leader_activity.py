@@ -62,7 +62,7 @@ class LeaderActivity:
         self._clock = resources.clock
         self._sampler = Sampler()
         self._slots = deque([self._new_slot()], _SLOTS)
-        self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # with end times
+        self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # (end time, period)
         self.set_aside: Final[deque[tuple[str, str, str]]] = deque(maxlen=_SET_ASIDE_MAX)  # client, path, place
         self.directories: Final = Directories(resources.store, _SLOTS)
 
@@ -101,7 +101,11 @@ class LeaderActivity:
             durations.observe(seconds, weight)
 
     def take_report(self, session: LiveSession, raw: bytes, streams: int, *, is_last: bool) -> None:
-        """Add a mount's report to the totals, unless it comes too soon. `streams` is the number of its identity's streams."""
+        """Add a mount's report to the totals, unless it follows the previous one too soon.
+
+        `streams` is the number of streams of the mount's identity. The more there are, the fewer reports of each mount are
+        read.
+        """
         now_s = session.last_contact_s
         gap_s = min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
         if not is_last and not session.reports.is_due(now_s, gap_s):

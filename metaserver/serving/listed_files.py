@@ -42,8 +42,8 @@ async def valid_open_inodes(
         with contextlib.suppress(CorruptState):  # a damaged volume is read-only anyway
             inode = footprint.find(txn, ino)
             if inode is None:
-                # The file may exist only in the mount's journal. Its CreateFile will not open it, so it must be held from now
-                # on.
+                # The file may exist only in the mount's journal so far. Applying its CreateFile will not mark it as open, so it
+                # must be recorded as open now.
                 if inode_creation.is_allocated(txn, session.id, ino):
                     valid_inos.add(ino)
             elif inode.volume == session.volume and (checker is None or await checker.is_valid(inode)):
@@ -97,7 +97,9 @@ class _ListedFiles:
         if self._subtree.contains(inode):
             return True
         is_open = self._guard.sees(inode)
-        # A file that was opened under a read-only grant must not become writable under the grant for another directory.
+        # Check where the file came from if this leader does not know the session's open files, or if the granted directory has
+        # changed. In the latter case, a file that was opened under a read-only grant could otherwise become writable under the
+        # new grant.
         if self._session.is_unlisted or (is_open and self._session.changed_subtree):
             return await self._was_inside(inode)
         return is_open

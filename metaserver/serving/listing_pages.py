@@ -25,7 +25,7 @@ from keelfs.protos import meta_pb2, packed_entries
 _Hidden = Callable[[frozenset[int]], frozenset[int]]
 
 ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
-ENTRIES_MAX: Final = 1 << 17  # in all pages; each takes about 600 bytes
+ENTRIES_MAX: Final = 1 << 17  # the limit on entries in all cached pages; each entry takes about 600 bytes
 PACKED_MAX: Final = 4096  # entries in one answer
 UNUSED_S: Final = 30.0
 #: Limits of `answer_with_chunks`: the largest file whose first chunk is sent, and the total bytes of chunks in a page.
@@ -34,7 +34,7 @@ CHUNKS_BYTES_MAX: Final = 512 << 10
 _EXTENTS_MAX: Final = 4
 _INLINE_BYTES_MAX: Final = 64 << 10
 _REQUESTED_MAX: Final = 4096
-_ENTRY_BYTES: Final = 160  # without its name
+_ENTRY_BYTES: Final = 160  # the approximate size of an entry, without its name
 
 
 class PageKey(NamedTuple):
@@ -64,7 +64,7 @@ class _Page:
     uncovered: frozenset[int]  # entries outside a lease on the directory: subdirectories, and files with several names
     hidden: frozenset[int]  # the subset of `uncovered` that is sent without attributes
     linked: list[int]  # the inodes that need a watch of their own
-    sources: frozenset[bytes]  # the key groups that the page was built from
+    sources: frozenset[bytes]  # the prefixes of the keys that the page was built from
 
     @cached_property
     def packed(self) -> bytes:
@@ -76,7 +76,8 @@ def files_with_chunks(txn: ReadTxn, directory: int, inodes: Iterable[Inode | Non
     # A file with several names may be under the lease of another directory.
     files = [inode for inode in inodes if inode and inode.is_reg and inode.parent == directory and inode.size <= SMALL_BYTES]
     if files and namespace.is_live(directory) and reads.is_removed(txn, files[0]):
-        return []  # only an Open keeps them from being swept
+        # Files in the trash need an Open, because nothing else keeps them from being purged while they are read.
+        return []
     return files
 
 
@@ -135,7 +136,9 @@ def _encode(page: reads.Page, uncovered: frozenset[int], hidden: frozenset[int])
     response, entries = meta_pb2.Response(), page.entries
     linked = _add_entries(response, page, hidden)
     sources = frozenset([keys.listings(page.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
-    if not namespace.is_live(page.directory.ino):  # a snapshot never changes, but another one may get its slot
+    # A snapshot never changes, but a later snapshot may reuse its slot, and thus its inode numbers. So the page also depends on
+    # the slot's record.
+    if not namespace.is_live(page.directory.ino):
         sources |= {keys.snapshot(page.directory.volume, namespace.split(page.directory.ino)[0])}
     return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, page.eof, uncovered, hidden, linked, sources)
 
@@ -174,7 +177,8 @@ class ListingPages:
         while not pages[-1].eof and remaining >= key.limit:
             next_key = key._replace(after=pages[-1].last)
             page = self._cached(next_key, hidden_among)
-            # Mounts that list in lockstep would never find the next page cached, so each request may read one page.
+            # Mounts that list in lockstep would never find the next page cached. So a request whose first page was cached may
+            # read one further page from the state.
             if page is None and may_read_ahead:
                 may_read_ahead = False
                 raw_page = self._read(next_key, hidden_among)
@@ -252,7 +256,8 @@ class ListingPages:
         page = self._pages.pop(key, None)
         if page is None:
             return
-        self._requested.discard(key)  # so a page that keeps changing is cached on every second request at most
+        # Forget the request too, so that a page that keeps changing is not cached again on every request.
+        self._requested.discard(key)
         self._entries -= page.count
         for source in page.sources:
             self._by_source[source].remove(key)

@@ -1,8 +1,9 @@
 """Detects that a resuming client has seen changes that the state has lost in a rollback.
 
-A restore or a recovery closes all sessions. But a promoted mirror, or an old copy of a server's disk, has sessions that lack
-their last changes. Their clients would write after data that is gone, and trust locks and numbers that the state never gave
-them. A client that has lost nothing, such as a mount at that mirror, keeps its session.
+A restore or a recovery closes all sessions. But a promoted mirror, or a server that starts from an old copy of its disk, still
+has the sessions, without their last changes. The clients would then write on top of lost data, and rely on locks and
+allocations that the state does not have. A client that has lost nothing, such as a mount at the promoted mirror, keeps its
+session.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def has_gone_back(txn: ReadTxn, attach: Attach, guard: Guard | None) -> bool:
             if seq > session.acked_seq and txn.get(keys.result(attach.session, seq)) is None:
                 return True
         for seen_file in attach.seen_files[:EVIDENCE_MAX]:
-            inode = footprint.find(txn, seen_file.ino) if is_live(seen_file.ino) else None  # snapshots reuse their numbers
+            # Skip files in snapshots, because a later snapshot may reuse their inode numbers.
+            inode = footprint.find(txn, seen_file.ino) if is_live(seen_file.ino) else None
             if inode is None or inode.volume != session.volume or (guard is not None and not guard.may_read(inode)):
                 continue
             if inode.version < seen_file.version >> VERSION_SHIFT:

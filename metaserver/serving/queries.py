@@ -59,8 +59,8 @@ _SNAPSHOT_FIRST_CHUNKS_MAX: Final = 128
 class Obstacles(Protocol):
     """Defers the requests for which this node's state may be stale.
 
-    At the leader, it may be stale in the directories that mounts lease exclusively (lease/admission.py). At a proxy, it may be
-    stale in every directory on which the proxy has no shared lease (proxy/shared_leases.py).
+    The leader's state may be stale in the directories that mounts lease exclusively (lease/admission.py). A proxy's state may
+    be stale in every directory on which the proxy has no shared lease (proxy/shared_leases.py).
     """
 
     def concerns(self, stream: Stream) -> bool:
@@ -76,9 +76,9 @@ class Obstacles(Protocol):
 
 
 class Authority:
-    """The parts of queries that only a node which logs changes can perform (leader/leader_role.py).
+    """The parts of queries that only the leader of a writable cluster can perform (leader/leader_role.py).
 
-    The defaults apply to all other nodes, which remove nothing and grant nothing.
+    The defaults apply to proxies and mirrors, which delete no data, and grant neither leases nor quota.
     """
 
     def require_openable(self, inode: Inode) -> None:
@@ -166,7 +166,7 @@ def _limits_text(account: AccountRecord) -> bytes:
     return " ".join(f"{name}={value}" for name, value in limits.items() if value).encode("ascii")
 
 
-#: Attributes that every directory has without being set. They are not listed.
+#: The virtual extended attributes of every directory, which are computed from its account. listxattr does not show them.
 _VIRTUAL: Final[dict[bytes, Callable[[AccountRecord], bytes]]] = {
     b"keel.rsize": lambda account: b"%d" % account.bytes,
     b"keel.rfiles": lambda account: b"%d" % account.files,
@@ -468,14 +468,14 @@ def _clone_progress(query: Queries, session: LiveSession, stream: Stream, reques
 
 def _join_group(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
-    if stream.ending is None:  # otherwise the permit may be that of a newer stream
+    if stream.ending is None:  # Skip an ended stream, because the session's permit may belong to a newer stream by now.
         query.groups.join(stream, session.permit, request.join_group)
         stream.frame.responses.add(id=request.id)
 
 
 def _admin_call(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
-    if stream.ending is None:  # as in `_join_group`
+    if stream.ending is None:  # Skip an ended stream, because the session's permit may belong to a newer stream by now.
         query.admin_calls.answer(stream, session.permit, request)
 
 

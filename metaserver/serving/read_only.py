@@ -56,7 +56,8 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
         if is_list(ino):
             raise FsError(errno.EINVAL, ".snapshots cannot be cloned; clone one of the snapshots in it")
         return None
-    if isinstance(op, SetLock) and op.type != F_WRLCK:  # no write lock can conflict, so nothing has to be recorded
+    # A snapshot cannot be write-locked, so a read lock never conflicts and need not be recorded.
+    if isinstance(op, SetLock) and op.type != F_WRLCK:
         return Result(inode=footprint.find(txn, ino))
     if isinstance(op, CopyRange):  # programs fall back to read(2) and write(2) after this error
         raise FsError(errno.EOPNOTSUPP, "the source is in a snapshot")

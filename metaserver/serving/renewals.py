@@ -24,8 +24,8 @@ class Renewals:
     """Batches and grants lease renewals during one leadership.
 
     If `barrier` is None, renewals are granted at once. `ending_of` returns the ending for a stream if no majority confirms.
-    `leases` is the leader's table, which shows whether a session may hold exclusive leases. If it cannot, its proxy may grant
-    its renewals.
+    `leases` is the leader's table of exclusive leases. If a session at a proxy holds none, the renewal says so, and the proxy
+    then grants further renewals itself.
     """
 
     def __init__(

@@ -2,9 +2,10 @@
 
     turn -> write queue -> pages on disk -> guard -> leases -> changes.py, or read barrier -> guard -> leases -> queries.py
 
-There is no task per frame or request (decision 0012). A request that meets an obstacle goes back to its stream's lane
-(session/turns.py), and later starts again from the top, so it sees the state, the grant and the leases of that moment.
-The lane counts it and its memory meanwhile. Waiting requests stay encoded, so that their length measures their memory.
+There is no task per frame or request (decision 0012). A request that meets an obstacle goes back to its stream's work queue,
+the *lane* (session/turns.py). It later starts again from the top, so it sees the state, the grant and the leases of that
+moment. Meanwhile the lane counts the request and its memory. Waiting requests stay encoded, so that their length measures their
+memory.
 
     it waits for                              the rest of the stream
     its turn, the write queue, pages          waits behind it, so changes keep their order    Lane.interrupt
@@ -42,8 +43,8 @@ WAITING_BYTES: Final = 1024
 #: to the whole node.
 _DECODED_MAX: Final = 2048
 _DECODED_BYTES_MAX: Final = 256
-#: The reads that a mount could answer from its caches, and that its lease therefore covers. Extended attributes are not
-#: cached, and are linearizable whatever the clocks do.
+#: The reads that a mount could answer from its caches. Under a valid lease, they skip the read barrier. Extended attributes are
+#: excluded: mounts do not cache them, so their reads stay linearizable without relying on clocks.
 _CACHEABLE: Final = (requests_with(Depends.INODE) | {"open"}) - {"getxattr", "listxattr"}
 
 
@@ -104,7 +105,7 @@ class Requests:
             WATCHDOG.request = None  # the watchdog may have interrupted the `finally` block above
             self._supervision.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
             return
-        if stream.backlog_bytes:  # changes are answered later
+        if stream.backlog_bytes:  # the frame may be empty, because changes are answered later
             stream.wake()
         if reads and stream.barrier is not None:
             # This node may have been deposed without knowing it. Until a barrier confirms that its state is current, these
@@ -148,7 +149,7 @@ class Requests:
                 if self._is_forbidden(session, stream, request, kind):
                     continue
                 raw = request.SerializeToString()  # the guard may have altered it
-            # A change that was made under a lease waits for no other lease, because that would reorder the journal.
+            # A write-back change, which has `at_ns`, never waits for another lease, because waiting would reorder the journal.
             may_meet_lease = may_wait and kind and not (is_change and request.at_ns)
             if passed.failure is not None:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ETIMEDOUT, str(passed.failure)))

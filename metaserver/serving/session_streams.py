@@ -1,12 +1,12 @@
 """Handles the frames of client streams, whatever the role of this node (role.py).
 
-attachments.py handles the first frame. The role routes the requests of the others. There is one object per leadership
-or proxy (leader/serving_state.py), and its streams end with it. A late answer only sees the old tables and does no harm.
+attachments.py handles a stream's first frame, and the role routes the requests in later frames. Each leadership or proxy has
+its own SessionStreams (leader/serving_state.py), and its streams end with it. An answer that arrives after that touches only
+the old tables, so it does no harm.
 
-Frames are decoded here, so that an invalid one ends its own stream with a clear status.
-
-Damaged metadata fails a request (queries.py) or the stream. An unexpected exception stops the server (`on_fatal`), because it
-must not be reported as a client error.
+Frames are decoded here, so that an invalid frame ends only its own stream, with a clear status. Damaged metadata fails a
+request (queries.py) or the stream. An unexpected exception stops the server (`on_fatal`), because it must not be reported as a
+client error.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class SessionStreams:
         """Attach a client with its first frame.
 
         Returns the session and its new stream, in which `attached` is already queued, or the reason for a refusal. For a client
-        of a proxy, `watcher_of` returns the proxy's watcher in a volume. `is_internal` means that this server has built the
-        frame itself (meta_api/).
+        of a proxy, `watcher_of(volume)` returns the stream that holds the watches of all that proxy's mounts in the volume.
+        `is_internal` means that this server has built the frame itself (meta_api/).
         """
         freezes = self._streams.freezes
         try:
@@ -115,8 +115,8 @@ class SessionStreams:
         except wire.FrameError as error:
             return broken(str(error))
         except AttachRefused as refused:
-            # A move may have unloaded the session during the attach. The refusal would then make the mount give up a session
-            # that still exists, so it gets FROZEN and retries.
+            # The volume may have begun to move to another Raft group during the attach, which unloads its sessions here. The
+            # refusal would then make the mount give up a session that still exists, so the mount gets FROZEN and retries.
             return refused.ending if self._streams.freezes == freezes else FROZEN
         except ReplicationError as error:
             return self._streams.ending_of(error)
@@ -129,7 +129,8 @@ class SessionStreams:
 
     async def _connect(self, attach: meta_pb2.Attach, accepted: AcceptedClient, stream: Stream) -> None:
         attached = stream.frame.attached
-        # A proxy's state may lag, so it sends only those of the leader's stamps that `watch_open_files` confirms.
+        # The stamps identify the versions of the client's open files. A proxy's state may lag, so it passes on only those of
+        # the leader's stamps that `watch_open_files` confirms.
         leader_stamps = attached.stamps if attached.proxied else None
         attached.stamps = b""
         self._attachments.connect(attach, accepted, stream)
@@ -169,7 +170,7 @@ class SessionStreams:
                 lane.charge_intake(began_s)
             if detach:
                 stream.detaching = True
-                if not forwards_detach:  # otherwise the owner of the session ends it
+                if not forwards_detach:  # a forwarded session is closed by the leader or the source
                     # The detach goes through the lane, so that it cannot overtake the session's queued requests.
                     lane.enqueue(partial(self._supervision.detach, session, stream))
         except Exception as error:
@@ -188,7 +189,7 @@ class SessionStreams:
     def busy(self, stream: Stream) -> bool:
         """Whether the caller should delay the next frame, because this client has too much in flight.
 
-        An overload of the server does not count, because the next frame may be a renewal or an acknowledgement.
+        An overload of the server is no reason to stop reading, because the next frame may be a renewal or an acknowledgement.
         """
         return stream.full(self._in_flight_max) or stream.lane.is_full
 
@@ -257,7 +258,10 @@ class SessionStreams:
             self._former.pop(stream.session, None)
 
     def forget_former_streams(self, session: int) -> None:
-        """Forget a session's former streams once the kernel's caches have expired. The client has dropped its own."""
+        """Forget a session's earlier streams after CACHED_S, when the caches in its client's kernel have expired.
+
+        Call this once the client has dropped its own caches from those streams.
+        """
         for former in self._former.pop(session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
@@ -274,7 +278,7 @@ class SessionStreams:
             session.is_searching = False
             self._tables.open_files.confirm(session.id)
             self._sessions.mark_files_listed(session)
-        # A leaving client has dropped its own caches, so changes have to wait only until its kernel's have expired.
+        # A leaving client has dropped its own caches, so changes have to wait only until its kernel's caches have expired.
         stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaving else LEASE_S)
         self._role.on_client_frame(stream, frame)
         if frame.leaving:

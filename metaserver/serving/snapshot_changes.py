@@ -1,8 +1,8 @@
 """Answers ListChanged: the directories of a snapshot that have changed since it was taken, or are above a changed inode.
 
-The answer may include unchanged directories and duplicates. Changes are recorded under this snapshot or a later one of its
-directory, or as vague (core/snapshots/history.py). Records move only to older snapshots, so paging from the newest snapshot to
-the oldest misses none.
+The answer may include unchanged directories and duplicates. A change is recorded under this snapshot, or under a later snapshot
+of the same directory. If it is unknown which snapshots contain the inode, the change is in a separate list of *vague* records
+(core/snapshots/history.py). Records move only to older snapshots, so paging from the newest snapshot to the oldest misses none.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ _POSITION: Final = struct.Struct(">QQQ")
 class _Position(NamedTuple):
     """Where a page begins.
 
-    `number` is the snapshot whose change records are being read, or 0 for the vague records. `ino` is the next inode, and
-    `parent` the last of its directories that was already handled.
+    `number` is the snapshot whose change records are being read, or 0 for the vague records. `ino` is the next inode. If that
+    inode has hard links, `parent` is the last of its parent directories that was already handled.
     """
 
     number: int
@@ -85,7 +85,8 @@ def _steps(txn: ReadTxn, view: SnapshotView, start: _Position) -> Iterator[tuple
                     for parent, _ in ancestors.links_of(view, ino, begin.parent if ino == begin.ino else 0):
                         yield parent, _Position(number, ino, parent)
                 elif inode is not None and ino != snapshot.directory:
-                    yield inode.parent, None  # even if the session may not enter the inode itself
+                    # Yield the parent separately, so that it is reported even if the session may not enter the inode itself.
+                    yield inode.parent, None
                 yield ino if inode is not None and inode.is_dir else 0, _Position(number, ino + 1)
         if number:
             yield 0, _Position(number - 1)

@@ -25,7 +25,8 @@ from keelfs.metaserver.access.guard import Guard
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: A page ends after about this many reads of the state. Counting what one snapshot frees may take as many again.
+#: A page ends after about this many reads of the state. Computing the space that deleting a snapshot would free may take the
+#: same number of reads again.
 WORK: Final = 1500
 _SNAPSHOT_WORK: Final = 10
 _KEY_MAX: Final = 64
@@ -75,7 +76,7 @@ def _add_info(response: pb.Response, snapshot: Snapshot, message: _Selection) ->
 def _candidates(
     txn: ReadTxn, guard: Guard | None, message: _Selection, last: int, name: bytes
 ) -> Iterator[tuple[Snapshot, bool]]:
-    """Yield the snapshots from the number `last` down, each with whether the request selects it."""
+    """Yield (snapshot, whether the request selects it) pairs, from the snapshot number `last` downward."""
     directory, cred = reads.getattr(txn, message.ino), wire.decode_cred(message.cred)
     require(txn, directory, EXEC, cred)
     if message.recursive and cred.uid:  # the user may lack access to the directories above a snapshot

@@ -70,7 +70,7 @@ class Supervision:
                 self.review(session)
 
     def review_name(self, name: str) -> None:
-        """Check the sessions that depend on this name's grants."""
+        """Review the sessions that depend on the grants of the identity `name`."""
         for session in self._tables.all_sessions():
             if session.permit is None or session.permit.caller.depends_on(name):
                 self.review(session)
@@ -93,7 +93,9 @@ class Supervision:
                 self.review(session)
 
     def review(self, session: LiveSession) -> None:
-        """End the session's stream if its grant has changed, and the session if it has none."""
+        """Check a session against its grant. End its stream if the grant has changed, and close the session if the grant is
+        gone.
+        """
         ending = self._tables.permits.review(session)
         if ending is None:
             return

@@ -1,4 +1,4 @@
-"""The leader's tables of sessions and streams: what each has open, cached, locked and reserved, and its share of the time.
+"""The leader's tables of sessions and streams: open files, watches, locks, quota reservations, and shares of its time.
 
-serving/ handles the requests that use them.
+serving/ handles the requests that use these tables.
 """

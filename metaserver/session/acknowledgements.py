@@ -1,19 +1,23 @@
 """Holds back the answer to a change until no other mount shows the old state.
 
-The streams that may have cached what an operation changes are sent invalidations (cache_interest.py). A client that attached
-with `acknowledges` reports when they are in effect, in its own caches and in its kernel's. Rules:
+When an operation changes something, the streams that may have cached it are sent invalidations (cache_interest.py). Each frame
+with invalidations has a sequence number, its *notice*. A client that attached with `acknowledges` returns that number when the
+invalidations are in effect, both in its own caches and in its kernel. Rules:
+
 - A change waits for the streams that were notified because of it. Most changes concern no other mount.
-- It also waits for the previous change of each of its subjects. That change has ended the watches, so this one notifies no
-  stream, although the earlier invalidations may still be in flight.
-- It waits at most until the stream's lease at the time of the change expires. By then the client has either dropped its caches,
-  or received a renewal, which arrives after the invalidations.
-- A change of contents is answered at once. Its author waits with a request of its own (AwaitAcknowledged).
-- A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
-  If it misses a change's deadline, its stream ends once it has had TRUSTED_S to acknowledge.
+- A change also waits for the previous change of each name or inode that it affects (its *subjects*). The previous change has
+  ended the watches, so the new one notifies no stream, although the earlier invalidations may still be in flight.
+- The wait for a stream ends when the lease that the stream had at the time of the change expires. By then the client has either
+  dropped its caches, or received a renewal, which arrives after the invalidations.
+- A change of file contents is answered at once. The client that made it then waits with a separate request (AwaitAcknowledged).
+- A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py). If a client
+  misses a change's deadline, and has not acknowledged within TRUSTED_S of the change, its stream ends.
 - Both penalties are measured in *attentive time*, so that no client pays for the server's delays. That time advances by at most
-  TICK_S in an iteration of the event loop, and stands still during an overload, because an acknowledgement may need a request.
-- For an idle client that has stopped renewing (`rests`), a change waits a whole lease period, as if it had just renewed.
-- A lease outlasts its stream, because the client may not have noticed the end.
+  TICK_S in an iteration of the event loop. It stands still during an overload, because a client may need an answer from the
+  server before it can acknowledge.
+- For an idle client that has stopped renewing (`rests`), a change waits a whole lease period, as if the client had just
+  renewed.
+- A lease outlasts its stream, because the client may not have noticed that the stream has ended.
 """
 
 from __future__ import annotations
@@ -33,20 +37,26 @@ _IDLE_CHECK_S: Final = LEASE_S / 16
 SLOW_S: Final = 0.5
 TICK_S: Final = SLOW_S / 8
 
-#: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
+#: What a change affects: either (directory, name), or (inode, one of the constants below). The constants contain a slash, so
+#: they cannot collide with names.
 Subject = tuple[int, bytes]
-ATTRIBUTES: Final = b"/attributes"  # attributes and contents; not a directory's, if only its entries change
+# An inode's attributes and contents. Adding or removing an entry does not count as a change of the directory's ATTRIBUTES.
+ATTRIBUTES: Final = b"/attributes"
 ANY_CHANGE: Final = b"/any"  # any change of the inode, even if only of a directory's times
 # A directory's entries and their inodes. Changes that share only this subject do not wait for each other.
 LISTING: Final = b"/listing"
 WATCHES: Final = b"/watches"  # watches on the inode have ended
-#: A subject of every change without a seq. A proxy has no other way to find such a change.
+#: Every change without a seq, such as an operation of the service, gets this subject. A proxy cannot look such a change up by
+#: session and seq, so it waits for this subject instead.
 SERVICE: Final[Subject] = (0, LISTING)
 
 
 @dataclass(eq=False, slots=True)
 class _Countdown:
-    """Counts the `missing` acknowledgements and countdowns. At zero, it calls `answers` and decrements its `dependents`."""
+    """Waits for `missing` events, each an acknowledgement or the completion of another countdown.
+
+    At zero, the `answers` are called, and the `dependents` are decremented.
+    """
 
     missing: int
     subjects: Collection[Subject] = ()
@@ -149,9 +159,9 @@ class Acknowledgements:
     ) -> None:
         """Make an applied operation wait for these streams to acknowledge its queued invalidations.
 
-        `exclusive` is set if the invalidations prepare that lease instead of reporting a change. `moved` has the files that
-        lost a name, and `subjects` what the operation has changed. It also waits for the pending changes of the subjects in
-        `earlier`.
+        `exclusive` is set if the invalidations prepare an exclusive lease instead of reporting a change. `moved` has the files
+        that lost a name, and `subjects` has what the operation changed. The operation also waits for the pending changes of the
+        subjects in `earlier`.
         """
         now_s, pending = self.clock(), self._pending
         # A client whose lease has expired no longer uses its caches, so the change need not wait for it.
@@ -160,8 +170,9 @@ class Acknowledgements:
             for stream in streams
             if stream.acknowledges and stream.session != session and stream.awaited_until_s(now_s) > now_s
         ]
-        # An earlier change of a subject has ended its watches, so those mounts are missing from `streams`. Unless this change
-        # waits for the earlier one, it could be answered while they still show the state before both.
+        # An earlier change of the same subject has ended the watches on it, so the mounts that had those watches are missing
+        # from `streams`. Unless this change waits for the earlier one, it could be answered while those mounts still show the
+        # state before both changes.
         predecessors = (
             self._countdowns([*earlier, *(subject for subject in subjects if subject[1] != LISTING)]) if pending else ()
         )

@@ -18,7 +18,7 @@ from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: Limits on the calls running at this node: per name, and per user of a certificate or token.
+#: Limits on the calls running at this node: per identity, and per user of a certificate or token.
 NAME_CALLS_MAX: Final = 64
 USER_CALLS_MAX: Final = 8
 REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX

@@ -1,8 +1,8 @@
 """Limits the resources of all sessions of one identity together, and divides them among its tokens (owners.py).
 
 Open files, locks and watches are summed up once a second instead of with each request, so an identity can exceed those limits
-by a second's worth. Administrators have a share of the time like others, but no limits on these sums. Their tokens and their
-mounts at mirrors together have an ordinary budget.
+by a second's worth. An administrator gets the same share of the leader's time as others, but is exempt from these limits. The
+exemption does not cover the administrator's tokens and mounts at mirrors, which together get one ordinary budget.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ _log = get_logger(__name__)
 WATCHES_MAX: Final = 1 << 22
 OPEN_MAX: Final = 1 << 20
 LOCKS_MAX: Final = 1 << 18
-#: Opens in journals and resumes cannot be refused, so above this number of open files, sessions are closed.
+#: Above this number of open files, an identity's sessions are closed. OPEN_MAX alone is not enough, because the opens in a
+#: journal or in a resumed session's list cannot be refused.
 OPEN_FENCED: Final = 2 * OPEN_MAX
 SURVEY_S: Final = 1.0
 _EVICTIONS_PER_SURVEY: Final = 1 << 16
@@ -51,7 +52,8 @@ class Budgets:
     locks: LockCounts
     interest: CacheInterest
     _by_name: dict[str, StreamBudget] = field(default_factory=dict)
-    # The budgets of directories and tokens, by enclosing budget and owner. The owner of a directory's budget has no label.
+    # The budgets of directories and tokens, keyed by (enclosing budget, TokenOwner). For a directory's budget, the TokenOwner
+    # has no label.
     _parts: dict[tuple[StreamBudget, TokenOwner], StreamBudget] = field(default_factory=dict)
     _throttles: dict[Hashable, Throttle] = field(default_factory=dict)
     _connected: set[StreamBudget] = field(default_factory=set)  # the identities that have streams
@@ -59,7 +61,7 @@ class Budgets:
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
 
     def of(self, caller: RemoteCaller) -> StreamBudget:
-        """Return the caller's narrowest budget. It may be discarded once it counts no stream or attach, so do not keep it."""
+        """Return the caller's narrowest budget. Do not keep it: a budget without streams or attaches may be discarded."""
         budget = self._of_identity(caller)
         owner = owner_of(caller)
         for part in (TokenOwner(owner.place), owner) if owner != CERTIFICATE else ():
@@ -75,8 +77,8 @@ class Budgets:
     def throttle_of(self, caller: RemoteCaller, session: int) -> Throttle:
         """Return the client's throttle, creating it if necessary.
 
-        All streams of a throttle must have the same share, because a result wakes only the lanes of its own share. So the key
-        contains the share instead of the name: an administrator has two shares.
+        All streams of a throttle must have the same Share, because a finished change wakes only the streams of its own Share.
+        So the key contains the Share instead of the identity's name: an administrator has a second Share, for tokens.
         """
         client = session if caller.insecure else (self._of_identity(caller).share, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST
@@ -101,7 +103,7 @@ class Budgets:
             self._set_allowances()
 
     def leave(self, stream: Stream) -> None:
-        """Keep counting an ended stream for another lease period, for which its connection and its watches may last."""
+        """Schedule the removal of an ended stream after one lease period. Its connection and watches may last that long."""
         self._ended.append((self.clock() + LEASE_S, stream))
 
     def _forget_ended(self) -> None:
@@ -161,7 +163,7 @@ class Budgets:
         clients: dict[Throttle, tuple[int, float]] = {}
         for position, seconds in costs.items():
             if seconds <= ORDINARY_S * (changes := change_count(items[position].op)):
-                continue  # a run of ordinary steps, which would lower the average of the costly changes
+                continue  # skip a run of cheap steps, which would lower the average cost
             if (session := self.sessions.get(items[position].session)) is not None and session.permit is not None:
                 stream = session.stream  # a stream keeps its share and throttle when its identity gets another role
                 throttle = self.throttle_of(session.permit.caller, session.id) if stream is None else stream.lane.throttle
@@ -230,7 +232,10 @@ class Budgets:
 
 
 def _excess(callers: dict[int, RemoteCaller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
-    """If the sessions together reach `limit`, return the sessions of each token that has used its fair part, with that part."""
+    """Return (session numbers, fair share) for each token that has used up its share of `limit`.
+
+    The list is empty while all sessions together are below the limit.
+    """
     if sum(map(size, callers)) < limit:
         return []
     return list(excess([(owner_of(caller), number) for number, caller in callers.items()], size, limit))

@@ -6,8 +6,9 @@
 
 Decision 0092 has the design. A snapshot needs only one watch for all its inodes, because only its deletion changes it.
 
-A stream that comes through a proxy gets no invalidations from the leader. Its watches are those of the proxy's watcher.
-If it sees only a subtree, each change of a directory that may alter what the subtree shows also waits for the watcher.
+A stream that comes through a proxy gets no invalidations from the leader. Its watches are recorded under the proxy's *watcher*,
+a stream that represents all of that proxy's mounts in a volume. If one of those mounts is limited to a subtree, any change of a
+directory that may alter the subtree also waits for the watcher.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ from keelfs.protos.session_limits import HELD_MAX
 #: A directory is contended for this long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
 _CONTENDED_MAX: Final = 1 << 16
-#: Ending a stream's watches checks every page of the table, so it is done in batches: 1/_BATCH_SHARE of all streams, or of one
-#: stream's watches, at a time.
+#: Removing a stream's watches scans the whole watch table, so it is batched. Ended streams are purged once they exceed
+#: 1/_BATCH_SHARE of all streams, and a stream at its limit loses 1/_BATCH_SHARE of its watches at once.
 _BATCH_SHARE: Final = 16
-#: The operations that, applied to a directory, may change which inodes below it a grant shows.
+#: The operations that can change which inodes a grant gives access to, if they are applied to a directory.
 _REGRANTING: Final = types_that(Does.REGRANT)
 
 
@@ -85,7 +86,8 @@ class CacheInterest:
         self._table = WatchTable()
         self._current: Invalidations | None = None  # collected for the operation or run that is being observed
         self._streams: dict[int, Stream] = {}  # by slot
-        self._used_bits = 0  # the bits of all streams, including `_ended_bits`
+        # Each stream is identified by one bit (watches.py). These are the bits in use, including `_ended_bits`.
+        self._used_bits = 0
         self._ended_bits = 0  # the bits of streams that have ended, which are still in the table
         self._volumes: dict[int, int] = {}  # volume -> bits of its streams
         self._proxies: dict[int, dict[Stream, ProxyWatches]] = {}  # by volume
@@ -168,8 +170,8 @@ class CacheInterest:
     def saw_open(self, stream: Stream, inode: Inode) -> None:
         """Record that the stream has opened an inode.
 
-        This also adds credit to a directory watch that covers the file, because ending that watch would cost the mount a
-        request.
+        If a directory watch covers the file, that watch gains credit, which lets it survive one more invalidation. The watch is
+        worth more now, because ending it would force the mount to request a separate watch on the open file.
         """
         if self._table.of(inode.parent).covering(inode.ino) & stream.bit:
             self._table.watch_directory(stream.bit, inode.parent, credit=1)
@@ -177,8 +179,8 @@ class CacheInterest:
 
     def watch_inode(self, stream: Stream, ino: int) -> None:
         """Give the stream a watch on the inode itself, which outlasts any watch on its directory. This is for open files."""
-        # A mount immediately requests an evicted watch on an open file again. So these watches raise the limit, or each would
-        # evict another one in an endless loop.
+        # If the watch on an open file is evicted, the mount immediately requests it again. So each such watch raises the
+        # stream's limit. Otherwise they would evict each other in an endless loop.
         stream.extra_watches = min(stream.extra_watches + 1, HELD_MAX)
         self._watch_inode(stream, ino, 0)
 
@@ -262,7 +264,7 @@ class CacheInterest:
         return {**changing, **swept, ops.Reap: self._on_reaped, ops.DeleteSnapshot: self._on_snapshot_deleted}
 
     def _on_applied(self, invalidate: Invalidate, item: Item, result: Result) -> None:
-        """Send invalidations to the other streams, and record what the author learns from the result."""
+        """Send invalidations to the other streams, and add watches for the `author`, the stream that sent the operation."""
         # These are side effects that the operation did not name, so its author needs invalidations too.
         for directory, name in result.arrivals:
             self._invalidations(directory.volume).name_changed(self._volumes.get(directory.volume, 0), directory, name)
@@ -272,8 +274,8 @@ class CacheInterest:
         if (inode := result.inode) is not None:
             others = self._volumes.get(inode.volume, 0) & ~(0 if author is None else author.bit)
             is_shared = others or inode.volume in self._proxies or (author and self._is_proxy and not item.at_ns)
-            # A resent seq changes nothing. Its operation was never compared with the stored result, so it must not decide what
-            # is invalidated.
+            # A resent operation (`result.again`) changes nothing. It is matched to the stored result only by its seq, so its
+            # fields cannot be trusted to say what to invalidate.
             if is_shared and not result.again and not self._is_leased(item, result):
                 invalidate(self._invalidations(inode.volume), others, item.op, result)
                 self._note_change(item, result, inode)
@@ -319,7 +321,7 @@ class CacheInterest:
                 # Until the author has the answer, it does not know which directory watch covers this inode, and would keep the
                 # inode cached if that watch ended. So the inode gets its own watch.
                 self._watch_inode(author, result_inode.ino, 0)
-            # Under a lease, the mount forgets a file that it removes, unless that is open.
+            # A leaseholder does not cache a file that it has removed, unless the file is open. So such a file needs no watch.
             elif (
                 not (item.at_ns and is_removed(result_inode))
                 or self._is_proxy
@@ -345,7 +347,8 @@ class CacheInterest:
         moved = [ino for ino, _, _ in invalidations.moved]
         acknowledgements.add_change(session, seq, invalidations.notified, exclusive, moved, subjects, earlier)
         if (author := self._sessions.get(session)) is not None and author in invalidations.notified:
-            # A change does not wait for its own author, but later ones must.
+            # A change does not wait for its author's acknowledgement, but later changes must. So register a separate wait for
+            # it.
             self._await_acknowledgements(
                 replace(invalidations, notified={author}, moved=[]), 0, next(acknowledgements.own_seqs)
             )
@@ -370,6 +373,7 @@ class CacheInterest:
     def _on_snapshot_deleted(self, item: Item, result: Result) -> None:
         """Invalidate a deleted snapshot. One invalidation stands for all its inodes."""
         if result.arrivals:
+            # The result has the deleted snapshot's number in `first`.
             listing, slot = result.arrivals[0][0], catalog.slot_of(result.first)
             whole, invalidations = _whole_snapshot(listing.volume, slot), self._invalidations(listing.volume)
             watching = self._table.of(whole).inode | self._table.of(listing.ino).of_entries
@@ -397,7 +401,7 @@ class CacheInterest:
             self._last_changes.pop(ino, None)
 
     def _drop_watches(self, inodes: Collection[int], volumes: Iterable[int]) -> None:
-        """Drop the watches on inodes that no longer exist, which no change would ever end."""
+        """Drop the watches on inodes that no longer exist. Otherwise they would stay, because no later change ends them."""
         for ino in filter(self._table.has, inodes):
             self._table.end_all_watches(self._used_bits, ino)
         for volume in volumes:

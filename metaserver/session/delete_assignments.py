@@ -4,14 +4,14 @@ The queue is part of the state: slices that no file uses any more, each with the
 slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Assignments expire, so
 that another client can take over when one dies. Deleting objects twice is harmless.
 
-Slices wait for `delay_s` before they are handed out, because readers may just have received references to them. This node's
-monotonic clock measures that time, from the moment at which the node has applied the entry. So this module records when the
-log reached which steady time, and hands out nothing in the first `delay_s` of a leadership.
+A slice becomes *due* only after `delay_s`, because a reader may just have received a reference to it. The delay is measured on
+this node's monotonic clock, from when the node applied the entry. So this module keeps a map from the log's timestamps to that
+clock, and assigns nothing in the first `delay_s` of a leadership.
 
-No quota counts the queue, so each announcement also surveys a part of it. This keeps the slices of one volume from hiding those
-of another, and measures the backlog: a volume with a capacity refuses new data while too many of its slices are queued.
-Even then, each identity may add a reserve of slices, and one more for each that it deletes. So an identity that deletes nothing
-is refused, while the others can still write.
+Each call of `announce` scans the next part of the queue. This *survey* finds a volume's slices even behind many slices of other
+volumes, and counts each volume's backlog. No quota counts queued slices, so a volume with a capacity refuses new data while its
+backlog is too large. Even then, each identity may add RESERVE_MAX slices, and one more for each slice that it deletes. So an
+identity that deletes nothing is refused, while the others can still write.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ IDENTITY_ASSIGNED_MAX: Final = 2 * ASSIGNED_MAX
 SCAN_MAX: Final = 4096
 #: A volume with a capacity may have this many due slices in the queue, plus one for each 4 KiB of its capacity.
 UNDELETED_FREE: Final = 1 << 15
-#: Every mount polls the queue. After a long scan has found nothing, the requests of that volume get nothing for a while.
+#: Every mount polls the queue, so fruitless scans must be rare. After a scan of at least _LONG_SCAN entries has found nothing,
+#: that volume's requests get an empty answer for _BACKOFF_S.
 _LONG_SCAN: Final = 256
 _BACKOFF_S: Final = 1.0
 #: How many points record the log's progress within `delay_s`.
@@ -93,7 +94,7 @@ class Deletes:
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
         self._counted: Counter[int] = Counter()  # due slices by volume, in the previous survey
         self._starts: dict[int, int] = {}  # by volume: the next scan starts after this slice
-        # For volumes with too large a backlog: slices added minus deleted, by name.
+        # For each volume with too large a backlog: identity -> the slices that it has added, minus those that it has deleted.
         self._owed: dict[int, Counter[str]] = {}
 
     @property
@@ -245,8 +246,11 @@ class Deletes:
         return due
 
     def _record_progress(self) -> None:
-        """Record the log's current position. The newest point is replaced until it is far enough from the one before. This may
-        date a position later than it was reached, never earlier."""
+        """Record that the log has reached its current timestamp by now.
+
+        To limit the number of points, the newest one is overwritten while it is close to its predecessor. This can only make
+        slices due later, never earlier.
+        """
         points, log_ns = self._points, self._queue.log_ns()
         if points[-1].log_ns == log_ns:
             return

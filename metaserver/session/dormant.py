@@ -49,6 +49,7 @@ class DormantSessions:
         if record.dormant == CLOSING:
             self.closing.add(record.session)
             return
+        # `record.dormant` is 1 plus the number of the session's stored results.
         session = self._sessions[record.session] = _DormantSession(
             record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, now_s
         )

@@ -19,8 +19,10 @@ class Ending(NamedTuple):
     leader: str = ""
     request: int = 0  # the ID of a request that must not be resent
     stays: bool = False  # the client attaches again on the same connection
-    referral: tuple[str, ...] = ()  # `of` drops it: a mirror must not send its clients to the source
-    junction: str = ""  # as in End
+    # The addresses of the Raft group that has the volume. `Ending.of` omits them, because a mirror must not send its clients to
+    # the source.
+    referral: tuple[str, ...] = ()
+    junction: str = ""  # the encoded junction that the mount's path crosses, if any
 
     @classmethod
     def of(cls, end: End) -> Ending:

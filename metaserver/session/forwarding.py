@@ -30,7 +30,7 @@ class Forwarded(Protocol):
         """The barrier that the mount's reads wait for, in place of this node's barrier."""
 
     def amend(self, attached: meta_pb2.Attached) -> None:
-        """Update `attached` with the answer of the session's owner."""
+        """Update `attached` with the answer from the leader or the source."""
 
     def join(self, stream: Stream) -> None:
         """Set the mount's stream, and start forwarding."""
@@ -39,10 +39,10 @@ class Forwarded(Protocol):
         """Called as soon as a frame arrives, without waiting for the turn of the stream's identity."""
 
     def renew(self, stream: Stream) -> bool:
-        """Handle the mount's request for a renewal. Returns False if this node must grant it itself."""
+        """Handle the mount's request to renew its lease. Returns False if the caller must grant the renewal locally."""
 
     def forward(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
-        """Forward the parts of a frame and of `requests` that the session's owner must handle.
+        """Forward the parts of a frame and of `requests` that the leader or the source must handle.
 
         Returns the requests that this node must answer. Raises FrameError.
         """

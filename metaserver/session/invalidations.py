@@ -1,4 +1,4 @@
-"""Sends the invalidations of one change, and ends the watches that they use up (watches.py).
+"""Sends the invalidations of one change, and ends the watches that have triggered them (watches.py).
 
 A stream that sees only a subtree is not notified of anything outside it (invariant A2). If a watched inode leaves the subtree,
 its next change ends the watch, with a single notification that contains no names.
@@ -39,9 +39,10 @@ class Invalidations:
     notified: set[Stream] = field(default_factory=set)
     subjects: set[Subject] = field(default_factory=set)
     watched: set[int] = field(default_factory=set)  # the inodes whose watches would cover the subjects
-    #: The files that have lost a name, each with that name's directory and the sessions that may have opened it by the name.
+    #: One tuple for each file that has lost a name: (inode, the name's directory, the sessions that may have opened the file by
+    #: that name).
     moved: list[tuple[int, int, set[int]]] = field(default_factory=list)
-    #: The inodes for which WatchEnded was sent, each with the notified sessions that may have cached opens.
+    #: One tuple for each inode for which WatchEnded was sent: (inode, the notified sessions that may have cached opens).
     ended: list[tuple[int, set[int]]] = field(default_factory=list)
 
     def name_changed(self, others: int, directory: Inode, name: bytes) -> int:
@@ -70,12 +71,15 @@ class Invalidations:
         self.notify_watchers(others, inode, inode.parent, data=data)
 
     def child_added(self, others: int, inode: Inode) -> None:
-        """Record that no other stream can have cached this inode under a watch on its parent."""
+        """Exclude a new child from the watches on its parent directory, because no other stream can have cached it yet."""
         if self.table.of(inode.parent).directory & others:
             self.table.exclude(inode.parent, inode.ino)
 
     def parent_changed(self, others: int, inode: Inode, former_parent: int, by_name: int | None = None) -> None:
-        """Invalidate an inode whose `parent` may have changed. If it has lost a name, `by_name` is `name_changed`'s result."""
+        """Invalidate an inode whose `parent` may have changed.
+
+        If the inode has lost a name, `by_name` has the streams that watched that name, as returned by `name_changed`.
+        """
         self.subjects.update(((inode.ino, ATTRIBUTES), (former_parent, LISTING)))
         # A mount that has already dropped the attributes may still have a cached open to report. Its watch is restored so that
         # it is notified again; otherwise the file would not be presumed open there (invariant L6).
@@ -112,9 +116,9 @@ class Invalidations:
         self.ended.append((ino, {stream.session for stream in recipients if stream.cached_opens}))
 
     def _charge(self, streams: int, directory: int) -> int:
-        """Spend one credit of the directory for each stream's invalidation, or end their watches if the credit is too low.
+        """Charge one invalidation per stream to a directory's credit, the number of invalidations that its watches may cause.
 
-        Returns the streams that still watch the directory.
+        If the credit is too low, the streams' watches on the directory end instead. Returns the streams that still watch it.
         """
         if streams and not self.table.spend_credit(directory, streams.bit_count()):
             self._announce_end(streams, directory, streams)
@@ -132,7 +136,8 @@ class Invalidations:
         self.watched.update((ino, parent))
         covered = self._charge(table.of(parent).covering(ino) & others, parent)
         direct = table.end_inode_watches(others, ino, keep_pages=keep_pages)
-        # `name_changed` has checked that the grants of these streams show the directory, which the inode may have left.
+        # The inode may have left these streams' grants, but they are notified anyway. `name_changed` has checked that they may
+        # see its former directory.
         saw_it_leave = covered | by_name if by_name is not None and parent != inode.parent else 0
         recipients = [proxy for proxy, watches in self.proxies.items() if watches.covers(ino, parent, inode.parent)]
         outside = 0
@@ -147,7 +152,8 @@ class Invalidations:
         self.end_watches(outside & direct, ino)
         self.end_watches(outside & covered, parent)
         if covered := covered & ~outside:
-            # Otherwise one file that keeps changing, such as a log, would use up the credit of its whole directory.
+            # Exclude the inode from the directory watch. Otherwise one file that keeps changing, such as a log, would use up
+            # the credit of its whole directory.
             table.exclude(parent, ino)
             if keep_pages:
                 # The mounts keep the file's pages, so the next change of its contents must still reach them.
@@ -180,7 +186,7 @@ class _Named(Protocol):
 
 
 def invalidate_nothing(invalidations: Invalidations, others: int, op: Op, result: Result) -> None:
-    """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
+    """Send no invalidations, for operations whose inode is unchanged or cannot be in another stream's cache."""
 
 
 def _created(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
@@ -253,5 +259,5 @@ def _invalidation(op: type[Op]) -> Invalidate | None:
     return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else invalidate_nothing
 
 
-#: Every operation whose result may have an inode that the author of the operation may cache.
+#: The invalidation function for each type of operation that may return an inode for its client to cache.
 INVALIDATIONS: Final = {op: invalidate for op in OPERATIONS.values() if (invalidate := _invalidation(op))}

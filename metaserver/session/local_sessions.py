@@ -1,6 +1,6 @@
 """Local sessions, which a mirror or a proxy opens for mounts that have no session at the source or the leader (forwarding.py).
 
-They exist only in this node's memory; at another node, these clients start over. They can only read.
+These sessions are read-only, and exist only in this node's memory. A client that moves to another node needs a new session.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ class LocalSessions:
     def __init__(self, now_ns: int) -> None:
         self.records: Final[dict[int, SessionRecord]] = {}
         self.observers: Final = Observers()
-        self._numbers = itertools.count(FIRST_SESSION + now_ns)  # a later leader uses other numbers
+        # Start from the time, so that a later leader does not reuse numbers.
+        self._numbers = itertools.count(FIRST_SESSION + now_ns)
 
     async def call(self, op: ops.Op) -> Result:
         if isinstance(op, ops.OpenSession):
@@ -31,6 +32,7 @@ class LocalSessions:
             self.records[number] = SessionRecord(
                 number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity, stateless=op.stateless
             )
+            # As for a logged OpenSession, `first` carries the new session's number.
             result = Result(first=number)
         else:
             assert isinstance(op, ops.CloseSession)

@@ -39,7 +39,7 @@ class LockCounts:
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
         """Apply or lift RESTRICTED_MAX for these sessions.
 
-        It applies while their token has used up its share of the identity's limit.
+        The lower limit applies while a session's token has used up its share of the identity's limit.
         """
         if restricted:
             self._restricted.update(sessions)

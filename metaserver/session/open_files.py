@@ -3,8 +3,8 @@
 Opens are not counted: a session either holds an inode or does not (docs/internals/client-protocol.md says when it may release
 it). Each entry takes about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
 
-A mount may open a cached file before it reports it. So a file that loses a name is *presumed* open in the sessions that had it
-cached, until they have had the time to report it (invariant L6).
+A mount may open a file from its cache, and report the open only later. So a file that loses a name is *presumed* open in the
+sessions that had it cached, until they have had time to report any open (invariant L6).
 """
 
 from __future__ import annotations
@@ -46,12 +46,14 @@ class OpenFiles:
         self._newly_listed: dict[int, set[int]] = {}  # by session: inodes that are held only because of its last attach
         #: inode -> its only session, or a set of sessions. Nearly every open file has only one session.
         self._openers: dict[int, int | set[int]] = {}
-        #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
+        #: Pending updates of `_openers`, as (session, inodes). These inodes count as held until `_catch_up` has processed them.
         self._stale: deque[tuple[int, set[int]]] = deque()
-        #: inode -> the sessions of each presumption, by its number. The files of one directory share these sets.
+        #: inode -> {serial number of a presumption: the sessions that are presumed to have the inode open}. The files of one
+        #: directory share these sets of sessions.
         self._presumed: dict[int, dict[int, Container[int]]] = {}
         self._numbers = count()
-        self._attached: dict[int, int] = {}  # session -> the presumptions with lower numbers are older than its last attach
+        # Session -> the serial number drawn at its last attach. Presumptions with lower numbers predate that attach.
+        self._attached: dict[int, int] = {}
 
     def held(self, ino: int) -> bool:
         """Whether any session holds the inode or may hold it, so that it must not be freed."""
@@ -112,7 +114,7 @@ class OpenFiles:
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
         """Apply or lift RESTRICTED_MAX for these sessions.
 
-        It applies while their token has used up its share of the identity's limit.
+        The lower limit applies while a session's token has used up its share of the identity's limit.
         """
         if restricted:
             self._restricted.update(filter(self._by_session.__contains__, sessions))
@@ -160,7 +162,8 @@ class OpenFiles:
         # The session may have another grant now, so earlier presumptions must no longer give it access to their files.
         self._attached[session] = next(self._numbers)
         previous = self._by_session.get(session, set())
-        # Drop what only an earlier unconfirmed attach has listed, or repeated attaches could accumulate holds without limit.
+        # Drop the inodes that are held only because an earlier, unconfirmed attach listed them. Otherwise repeated attaches
+        # could accumulate holds without limit.
         confirmed = previous - self._newly_listed.get(session, set())
         self._unlisted[session] = confirmed - listed
         self._newly_listed[session] = listed - confirmed

@@ -36,7 +36,11 @@ class Exclusive(NamedTuple):
 
 
 class Outbox:
-    """The sending half of a stream (streams.py). Each frame carries the time of day and `position()`, if they are given."""
+    """The sending half of a stream (streams.py).
+
+    If `time` is given, each frame carries the time of day. If `position` is given, each frame carries the index that it
+    returns.
+    """
 
     def __init__(self, time: NodeTime | None = None, position: Callable[[], int] | None = None) -> None:
         self._time = time
@@ -78,7 +82,7 @@ class Outbox:
         )
 
     def account(self, size: int) -> None:
-        """Count an answer of `size` bytes, larger than usual, that was added to `frame`. Cuts the frame when it is full."""
+        """Add the size of an unusually large answer in `frame` to the backlog, and start a new frame if this one is full."""
         self._extra_bytes += size
         if self._extra_bytes >= FRAME_BYTES_AIM or len(self.frame.responses) >= FRAME_RESPONSES_MAX:
             self.cut()
@@ -113,7 +117,7 @@ class Outbox:
         self._on_invalidation_queued()
 
     def ask_for_acknowledgement(self) -> None:
-        """Give the next frame a notice, even if it has no invalidations."""
+        """Make the client acknowledge the next frame, even if that frame has no invalidations."""
         self._on_invalidation_queued()
 
     def on_awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:

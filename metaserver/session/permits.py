@@ -1,7 +1,7 @@
 """Builds the callers, subtrees and guards of permits (access/permit.py), and detects permits that are out of date.
 
-Grants, the time and the tree change while a stream lasts. So the leader reviews a name's sessions when its grants change, and
-1,024 sessions every second (invariant A5):
+Grants can change or expire, and directories can move, while a stream lasts. So the leader reviews an identity's sessions when
+its grants change, and also 1,024 sessions every second (invariant A5):
 
     the grant is revoked or has expired                the session is fenced and closed
     the token is revoked                               the same
@@ -67,13 +67,15 @@ class Permits:
         self.policy: Final = policy
         self._open_files = open_files
         self._secret = secrets.token_bytes(32)
-        self._generations: defaultdict[int, int] = defaultdict(int)  # by volume; see Subtree
+        # Volume -> a counter that is incremented to invalidate the caches of the volume's Subtree objects.
+        self._generations: defaultdict[int, int] = defaultdict(int)
         self._last_run = (0, 0)  # the session and seq of the last run that has begun a generation
 
     def authenticate(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         """Return the caller whose grants apply to a stream, after resolving any token, relay or delegation. Raises Denied."""
         caller, delegation = self._client(attach, connected), attach.delegation
-        if not attach.HasField("delegation") or caller.mirror is not None:  # a mirror's limit includes the delegation
+        # The grant that a mirror relays is already narrowed by any delegation.
+        if not attach.HasField("delegation") or caller.mirror is not None:
             return caller
         try:
             mounted = delegation.mounted[: wire.PATH_BYTES_MAX]
@@ -140,9 +142,10 @@ class Permits:
         return {**dict.fromkeys(changing, self._on_changed), **others}
 
     def _on_changed(self, item: ops.Item, result: ops.Result) -> None:
-        """Invalidate the volume's subtrees after a change of a directory, by beginning a new generation.
+        """Invalidate the volume's subtrees after a change of a directory, by incrementing the volume's generation.
 
-        That costs each subtree a walk, so a run does it only once. The state already contains all steps of the run.
+        Each subtree must then walk the tree again, so a run increments it only once. That suffices, because the state already
+        contains all steps of the run.
         """
         inode, other = result.inode, result.other
         if inode is None or not (inode.is_dir or (other is not None and other.is_dir)):

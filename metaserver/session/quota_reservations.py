@@ -6,12 +6,12 @@ so that write(2) can refuse data that would not fit. The state machine still che
 reservations; these only make refusals early.
 
 Rules
- - A pool is the quota that a session holds below one set of limited accounts. A grant must fit into each account in addition to
-   its usage and all other grants. Close to a limit, grants are small.
+ - A *pool* is the quota that a session has reserved in one set of limited accounts. A new reservation must fit into each of
+   these accounts, on top of the account's usage and all other reservations. Close to a limit, reservations are small.
  - A commit says how much of a pool it uses. That amount leaves the pool in the same step in which the state charges the data,
    so no byte is counted twice or free in between.
  - No request is refused while other sessions may hold unused quota. They are asked to return it, and the requester tries again.
-   A pool counts as in use if its session has just confirmed that or cannot be reached.
+   A pool counts as fully used if its session has recently confirmed that it needs the pool, or cannot be reached.
  - A session that reconnects on another stream starts without reservations and requests them again. Those renewals do not
    wait for a new leader's grace period, so they precede all new reservations.
 """
@@ -36,7 +36,7 @@ from keelfs.metaserver.replica.observers import Handlers
 
 #: Beyond what it needs now, a session gets at most this fraction (1/SHARE) of the free quota.
 SHARE: Final = 4
-#: How long a pool counts as in use after its session has confirmed that.
+#: How long a session is not asked to return quota after it has confirmed that it needs its pool.
 CONFIRMED_S: Final = 0.5
 #: How long to wait for a session to return quota.
 SILENT_S: Final = 3.0
@@ -108,7 +108,7 @@ class Reservations:
             self._mounts.announce_limits(volume, False)
 
     def record_no_limits(self, volume: int) -> None:
-        """Record that no account of the volume has any limit. It is unlimited unless it has a capacity."""
+        """Record that no account of the volume has any limit. The volume then counts as unlimited, unless it has a capacity."""
         if not self._has_capacity(volume, inodes=True):
             self.unlimited.add(volume)
 
@@ -142,7 +142,8 @@ class Reservations:
             self._change(pool, needed_bytes + extra_bytes)
             pool.grants += 1
             if extra_bytes:
-                # The session may not need the extra quota, so its last confirmation must not keep others from asking for it.
+                # The session may not need the extra quota. Reset its confirmation, so that it can be asked to return that
+                # quota.
                 pool.confirmed_s = -math.inf
             return pool.number, needed_bytes + extra_bytes
         if self._others_may_return(pool, [key for key, free_bytes in free.items() if free_bytes < needed_bytes]):
@@ -157,8 +158,8 @@ class Reservations:
     def give_back(self, session: int, number: int, size: int, grants: int) -> None:
         """Return `size` bytes of a pool to its accounts.
 
-        `grants` is the number of grants that the client has seen. If it has seen all, this confirms that the rest of the pool
-        is in use.
+        `grants` is the number of this pool's reservations for which the client has received the answer. If it has received all,
+        the call confirms that the rest of the pool is in use.
         """
         pool = self._pools.get(number)
         if pool is None or pool.session != session:
@@ -209,6 +210,7 @@ class Reservations:
 
     def _on_volume_created(self, _: Item, result: Result) -> None:
         self.changes += 1
+        # The result has the new volume's ID in `first`.
         self._limited[result.first] = self._has_capacity(result.first)
         self.record_no_limits(result.first)
         self.owners_unlimited.add(result.first)
@@ -238,7 +240,9 @@ class Reservations:
     # --- internals ---
 
     def _has_capacity(self, volume: int, *, inodes: bool = False) -> bool:
-        """Whether the volume as a whole has a limit on bytes, or with `inodes` on either. False if the volume is gone."""
+        """Whether the volume as a whole has a byte limit. With `inodes`, an inode limit counts too. False if the volume is
+        gone.
+        """
         if self._txn.get(keys.ledger(volume)) is None:
             return False
         headroom = quotas.headroom_of_volume(self._txn, volume)
@@ -264,8 +268,10 @@ class Reservations:
                 self._held.pop(key, None)
 
     def _others_may_return(self, pool: GrantedPool, accounts: Iterable[bytes]) -> bool:
-        """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have
-        just confirmed their need. Returns whether to wait for answers."""
+        """Ask the other sessions with reservations in these accounts to return unused quota. Returns whether to wait for them.
+
+        Sessions that have recently confirmed their need are not asked.
+        """
         now, waiting = self._clock(), False
         for other in {candidate for key in accounts for candidate in self._by_account[key]}:
             if other is pool or not other.held or now - other.confirmed_s <= CONFIRMED_S:

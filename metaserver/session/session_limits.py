@@ -1,4 +1,4 @@
-"""Computes the limits on a caller's sessions: those of its name and its grant, and its token's share of each."""
+"""Computes the limits on a caller's sessions: one per identity name, one per grant, and a token's share of each limit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Policy, covering_grant
 from keelfs.metaserver.limits.owners import CERTIFICATE, COMMANDS, owner_of, reserves
 
-#: Half of the server's sessions, but at most this many, are reserved for other names than the caller's.
+#: Half of the server's limit on sessions, but at most this many, is reserved for identities other than the caller.
 RESERVE_MAX: Final = 4096
 
 
@@ -25,7 +25,10 @@ class Occupant(NamedTuple):
 
 
 class SessionShare(NamedTuple):
-    """The sessions of a token or a directory, which must leave `reserve` of a limit to others."""
+    """The part of a SessionLimit that one token or directory may use.
+
+    The sessions for which `counts` is true must leave `reserve` sessions free for the identity's other clients.
+    """
 
     reserve: int
     counts: Callable[[Occupant], bool]

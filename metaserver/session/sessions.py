@@ -5,12 +5,14 @@ the last frame, the acknowledged seq. A session is closed by an operation in the
 takes effect. When this node becomes leader, every session has a full time-to-live to reconnect. The table is updated from
 applied entries (`handlers`), so it is correct even if the caller that requested a change is gone.
 
-A session that expires becomes dormant (dormant.py), unless it is unused, fenced or transient. It leaves this table then.
+A session that expires leaves this table. It becomes dormant (dormant.py), unless it was never used, is being closed by force
+(`fenced`), or was attached as transient.
 
 Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
  - When the table is full, the session that has been silent longest is closed, unless its client would lose something.
- - At the limit of a grant or name, its own abandoned session is closed even then, because a new mount usually replaces it.
+ - When a grant or identity is at its limit, one of its abandoned sessions is closed even if that client would lose something,
+   because the new mount is usually its replacement.
  - At either limit, a stateless session that has no request under way is closed first, because that loses nothing.
 """
 
@@ -53,7 +55,7 @@ IDLE_S: Final = 10.0  # after this much silence, a session without a stream may 
 #: only 25 a second. So each session that reconnects extends the time to live of the others by EXTENSION_S, until none has
 #: reconnected for RETURNING_S.
 EXTENSION_S: Final = 0.1
-EXTENSION_MAX_S: Final = 300.0  # a dead mount keeps its locks meanwhile
+EXTENSION_MAX_S: Final = 300.0  # bounded, because a dead mount keeps its locks during the extension
 RETURNING_S: Final = 15.0
 
 
@@ -112,19 +114,22 @@ class LiveSession:
         self.identity = record.identity
         self.permit: Permit | None = None  # the permit of its last stream at this leader
         self.acked_seq = record.acked_seq
-        self.process = self.search = 0  # as in its last Attach at this leader
+        # Identify the client process, and its search for a node, that sent the last Attach to this leader. `require_current`
+        # compares them to detect a stale attach.
+        self.process = self.search = 0
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.last_contact_s = last_contact_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.is_unlisted = awaited  # its open files are unknown until its client confirms an attach at this leader
         self.first_attach_s = math.inf  # when it first attached at this leader
         self.is_returning = awaited  # it is awaited, or lost its stream when a proxy's link closed
-        self.is_vouched = False  # it is awaited, and a proxy still serves its client
+        self.is_vouched = False  # it is awaited, but a proxy has reported that it still serves the client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False
-        self.has_reported_store = False  # only the first report is logged (data/store_watch.py)
+        # Whether it has reported the store's owner; only the first report is logged (data/store_watch.py).
+        self.has_reported_store = False
         self.fenced = False  # it may no longer be used, and is being closed
         self.stream: Stream | None = None
         self.reports = MountReports(last_contact_s)
@@ -137,7 +142,7 @@ class LiveSession:
 
     @property
     def is_disposable(self) -> bool:
-        """Whether the session is stateless, and has answered the requests for which it was opened."""
+        """Whether closing the session would lose nothing: it is stateless, has been used, and has no request in flight."""
         return self.is_stateless and self.used and (self.stream is None or not self.stream.in_flight)
 
     def require_current(self, attach: Attach) -> None:
@@ -209,7 +214,9 @@ class Sessions:
         self.dormant: Final = DormantSessions()
 
     def load(self, records: Iterable[SessionRecord]) -> None:
-        """Load sessions from the state: all at the start of a leadership, or those of a volume that has arrived."""
+        """Load sessions from the state: all at the start of a leadership, or those of a volume that has moved to this Raft
+        group.
+        """
         now = self._clock()
         for record in records:
             if record.dormant:
@@ -227,7 +234,7 @@ class Sessions:
             self._owner.on_all_back()
 
     def unload(self, numbers: Iterable[int]) -> None:
-        """Forget sessions without closing them, because their volume is leaving."""
+        """Forget sessions without closing them, because their volume is moving to another Raft group."""
         for number in numbers:
             self.dormant.remove(number)
             if (session := self._live.get(number)) is not None:
@@ -313,6 +320,7 @@ class Sessions:
         if result.errno:
             detail = result.detail or "the session was refused"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, result.errno))
+        # The result has the new session's number in `first`.
         live = self._live.get(result.first)
         if live is None:
             raise AttachRefused(Ending(End.ABORTED, "session-expired", "the session was closed at once"))
@@ -364,13 +372,13 @@ class Sessions:
             return  # closed by the same entry
         self._add(LiveSession(record, self._clock(), awaited=False))
         if (admitted := self._slots.admitted.pop(record.secret, None)) is not None:
-            # The session stops counting as admitted here. Without its permit, it would not count against its token's share
-            # until its stream is created.
+            # The session moves from `admitted` to the table here, so carry its permit over. Otherwise the session would not
+            # count against its token's share until its stream is created.
             self._live[number].permit = admitted.permit
         if item.op.wakes:
             self.dormant.remove(number)
-            # The client may have unsent changes from its earlier leases. An unused session would not become dormant again if it
-            # expired.
+            # Set `has_leased`, because the client may have unsent changes from its earlier leases. Set `used`, because the
+            # session would otherwise not become dormant again if it expired.
             self._live[number].used = self._live[number].has_leased = True
             self._owner.on_woken(number)
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
@@ -385,7 +393,9 @@ class Sessions:
         if not hmac.compare_digest(live.secret, secret):
             detail = f"the secret is not that of session {number}"
             raise AttachRefused(Ending(End.PERMISSION_DENIED, "wrong-secret", detail))
-        self.record_contact(live)  # it may hold files now, so `open` must not hand it out under another grant
+        # This marks the session as used. It may hold open files now, so `open` must not reuse it for an attach under another
+        # grant.
+        self.record_contact(live)
         return live
 
     def connect(self, session: LiveSession, stream: Stream) -> None:
@@ -591,7 +601,7 @@ class _SessionSlots:
         for maximum, counts, name, parts in limits:
             of_name = self._sessions.of_name(name)
             if len(of_name) + len(self.admitted) < maximum - (parts[0].reserve if parts else 0):
-                continue  # counting takes milliseconds with thousands of sessions
+                continue  # well below the limit, so skip the exact count, which can take milliseconds
             occupants: list[tuple[LiveSession | None, Occupant]] = [
                 (session, Occupant(session.identity, session.volume, session.permit))
                 for session in of_name
@@ -643,7 +653,10 @@ class _SessionSlots:
             await self._sessions.close(victim, expired=True)
 
     def _dispensable(self) -> LiveSession | None:
-        """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
+        """Return the longest-silent session whose client would lose nothing by its closing, or None.
+
+        Sessions whose open files are unknown are excluded.
+        """
         silent = [
             session for session in self._sessions if session.stream is None and not session.is_unlisted and not session.closing
         ]

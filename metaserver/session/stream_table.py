@@ -34,7 +34,9 @@ class StreamTable:
         self._streams: set[Stream] = set()
         self.closed: Ending | None = None
         self._announced_addresses, self._announced_sessions = tuple(addresses), 0
-        self.freezes = 0  # incremented when a move freezes or thaws a volume, so that a waiting attach can detect it
+        # Incremented when a volume is frozen or thawed for a move to another Raft group, so that a waiting attach can detect
+        # that.
+        self.freezes = 0
         self._frozen_at: dict[int, int] = {}  # volume -> the value of `freezes` at its last freeze
 
     def add(self, stream: Stream) -> None:
@@ -61,7 +63,8 @@ class StreamTable:
         seq."""
         if self.closed is not None:
             return self.closed
-        if isinstance(error, NotLeader) or type(error) is OutcomeUnknown:  # the latter when this node has just lost the lead
+        # A plain OutcomeUnknown means that this node has just lost the leadership.
+        if isinstance(error, NotLeader) or type(error) is OutcomeUnknown:
             return Ending(End.UNAVAILABLE, "not-leader", str(error))
         if isinstance(error, VolumeFrozen):
             return FROZEN
@@ -98,7 +101,9 @@ class StreamTable:
         return {SetVolume: self._on_moved, LeaveVolume: self._on_leaving, SetPlace: self._on_placed}
 
     def _on_moved(self, item: Item, _: Result) -> None:
-        """End a volume's streams when its data moves, or its rules change: clients learn both when they attach again."""
+        """End a volume's streams when its store or its rules change, so that the clients attach again and get the
+        new settings.
+        """
         if isinstance(item.op, SetVolume) and (item.op.moves_data or item.op.changes_rules):
             for stream in [stream for stream in self._streams if stream.volume == item.op.volume]:
                 stream.end(MOVED)
@@ -106,6 +111,7 @@ class StreamTable:
     def _on_leaving(self, item: Item, result: Result) -> None:
         """End the streams of a volume that a move has frozen."""
         assert isinstance(item.op, LeaveVolume)
+        # `first` is nonzero if this step of the move has frozen or thawed the volume.
         if result.first:
             self._freeze(item.op.volume)
 

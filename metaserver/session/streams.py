@@ -22,12 +22,13 @@ from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
 from keelfs.protos.lease_times import LEASE_S
 
-#: At this rate, one identity needs eight years to use up the slice numbers.
+#: The rate limit for allocating inode and slice numbers. At this rate, one identity needs eight years to use up the slice
+#: numbers.
 NUMBERS_PER_S: Final = 1 << 20
 NUMBERS_CREDIT_S: Final = 64.0
 #: Both tuples have one value for each level of budget: an identity, its tokens for one directory, and one token.
 _NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
-CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
+CLONES_MAX: Final = (3, 2, 2)  # limits on concurrent clones; the leader runs at most four in total
 
 
 @dataclass(slots=True, eq=False)
@@ -107,19 +108,23 @@ class Stream(Outbox):
         self.bit = 0  # 1 << slot
         self.extra_watches = 0  # how many watches it may have beyond the usual limit, for open files
         self.watcher: Stream | None = None  # if it comes through a proxy: the stream that holds its watches
-        self.process = 0  # identifies the client's process, as in Attach
+        self.process = 0  # identifies the client's process; a successor has a higher number
         self.proxy = ""  # the name of the proxy through which it comes, if any
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.rests = False  # the client is idle: it has stopped renewing its lease, but still acknowledges
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
-        self.keeps_pages = False  # until its first frame, the client may show the pages that an earlier stream has watched
+        # The client may still have cached pages of its open files from an earlier stream, until it sends its first frame on
+        # this one.
+        self.keeps_pages = False
         self.reads_under_lease = False  # whether the leader honors ClientFrame.has_lease
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
-        self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
-        self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
+        # The stream has used up its share of the leader's time for granting leases, until this time (lease/lessor.py).
+        self.collected_until_s = 0.0
+        # Before this time, even frames without work are charged to the stream's identity (serving/session_streams.py).
+        self.free_until_s = 0.0
 
     def end_as_replaced(self, process: int) -> None:
         """End this stream, because the client process `process` has attached a newer one."""

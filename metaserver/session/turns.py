@@ -18,13 +18,14 @@ an identity loses time only to others that have work.
     its next change waits for the disk          the end of the prefetch (`after`)
     the write queue or the store is overloaded  the end of the overload (`after`)
 
-A new frame runs between `begin` and `finish`, or else goes to `enqueue`. Work that reaches the end of the turn gives its rest
-to `interrupt`. A request that waits for anything else counts from `suspend` to `resume` or `release`, and a change in the log
-from `begin_write` to `end_write`. Nothing else counts requests or their memory.
+A new frame runs between `begin` and `finish`, or else goes to `enqueue`. Work that reaches the end of the turn passes its
+remainder to `interrupt`. A request that waits outside the lane is counted from `suspend` until `resume` or `release`. A change
+in the log is counted from `begin_write` until `end_write`. No other module counts requests or their memory.
 
 Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
 
-A lane also counts the memory of its connection, with every change. Above MEMORY_MAX, the share ends streams at once.
+A lane also tracks the size of its connection's buffers. When a share's memory exceeds MEMORY_MAX, it immediately ends some of
+its streams (`shed`).
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class Allowance(NamedTuple):
     writes: float  # the maximum weight of its unanswered changes (serving/changes.py)
     entries: int  # the maximum number of entries in one page of a listing
     tasks: int = 1  # how many waiting tasks, such as attaches, a turn starts
-    #: Debt is forgiven after this many rounds. The frames of a thousand mounts add to it faster than rounds pay it off.
+    #: Debt is forgiven after this many rounds. Otherwise the share might never get a turn, because receiving the frames of a
+    #: thousand mounts adds debt faster than rounds pay it off.
     rounds_max: float = math.inf
 
 
@@ -62,9 +64,11 @@ UNLIMITED: Final = ALONE._replace(writes=math.inf, rounds_max=1)
 
 #: The time that a change is charged in advance for each unit of its weight. It is about the cost of a create.
 UNIT_S: Final = 30e-6
-#: The number of event loop iterations that pay off one turn's debt. Another identity's request needs about as many to complete.
+#: The number of event loop iterations that pay off one turn's debt. That is about as many as another identity's request needs
+#: to complete in between.
 ROUNDS: Final = 4
-#: Turns that a new frame may use at once, on credit. Splitting an ordinary frame would cost a further log entry.
+#: A new frame may run for this many turns without interruption, because splitting an ordinary frame would cost an additional
+#: log entry.
 BURST: Final = 3
 #: Limits on the memory of waiting requests. A mount never sends as much as LANE_BYTES_MAX.
 LANE_BYTES_MAX: Final = 40 << 20
@@ -96,7 +100,7 @@ class Share:
         # Lanes with work, the next one first. There may be thousands, so no turn goes through all of them.
         self.lanes: Final[FairQueue[Lane]] = FairQueue()
         self.write_blocked: Final[FairQueue[Lane]] = FairQueue()  # lanes that found the write queue full at their turn
-        # Lanes with a recall; each is also in one of the queues above.
+        # The lanes whose clients must answer a lease recall. Each is also in one of the queues above.
         self.recalled: Final[FairQueue[Lane]] = FairQueue()
         self.turn_ended: Final = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._tasks: FairQueue[tuple[TokenOwner, asyncio.Future[None]]] = FairQueue()
@@ -157,7 +161,9 @@ class Share:
             yield item
 
     def _round(self) -> None:
-        """Pay off debt, and give a turn if none is left. Rounds go on until a turn finds no work."""
+        """Pay off part of the debt, and give the share a turn once no debt is left. Rounds repeat until a turn
+        finds no work.
+        """
         self.debt_s = max(self.debt_s - self.allowance.turn_s / ROUNDS, 0.0)
         self._rounds += 1
         if not self.debt_s or self._rounds >= self.allowance.rounds_max:
@@ -342,7 +348,7 @@ class Lane:
         self.buffer(self._buffered_bytes)
 
     def buffer(self, size: int) -> None:
-        """Record how many bytes the connection has not yet handed over or sent. This may end streams."""
+        """Record the size of the connection's receive and send buffers. This ends streams if the share exceeds MEMORY_MAX."""
         self._buffered_bytes = size
         share = self.share
         counted_bytes = 0 if self._is_shed else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
@@ -364,14 +370,14 @@ class Lane:
         self._frames.clear()
         self._resumed.clear()
         self.share.dequeue(self)
-        self.share.wake()  # for `wait_for_capacity`
+        self.share.wake()  # the next turn wakes the tasks in `wait_for_capacity`
         self.stream.drop_unsent()
         self.stream.end(OVERFULL)
         self.on_shed()
 
     def release_stream(self) -> None:
         """Break the reference cycles with a stream that has ended, because full GC runs are rare (server.py)."""
-        if not self.held_bytes:  # otherwise it may still have to be shed
+        if not self.held_bytes:  # a lane that holds memory keeps its stream, which `shed` may need
             ending = self.stream.ending
             self.stream = Outbox()
             self.stream.ending = ending
@@ -405,7 +411,10 @@ class Lane:
 
     @property
     def may_write(self) -> bool:
-        """Whether the share may queue another change. A recalled mount gets more, because it must not miss its deadline."""
+        """Whether this lane may queue another change.
+
+        A mount whose lease is being recalled gets a higher limit, so that it can send its journal before the recall's deadline.
+        """
         share = self.share
         if self.throttle.changes >= self.throttle.changes_max:
             self.throttle.is_waiting = True
@@ -457,7 +466,7 @@ class Lane:
     def _run(self, queue: deque[_Job], work: Callable[[], object], size: int) -> None:
         if size:
             if self.held_bytes > LANE_BYTES_MIN:
-                self.share.wake()  # for `wait_for_capacity`
+                self.share.wake()  # the next turn wakes the tasks in `wait_for_capacity`
             self.hold(-size)
         if self.stream.ending is not None:
             return  # the client resends the requests on its next stream

@@ -15,11 +15,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-#: The credit of a new directory watch: enough for one file to be created, written and renamed.
+#: A directory watch has *credit*: the number of invalidations that it may cause before it ends. Reads add credit. A new watch
+#: starts with enough for one file to be created, written and renamed.
 FIRST_CREDIT: Final = 4
-#: The maximum credit per stream. Without it, months of lookups could keep a writer from an exclusive lease for hours.
+#: The maximum credit per stream. High credit prevents an exclusive lease, so without this cap, months of lookups could deny a
+#: writer that lease for hours.
 CREDIT_MAX: Final = 1 << 14
-#: Each listing adds a watch for every excluded child, so there must be few of them.
+#: The limit on children that a directory watch excludes. It is low, because each listing adds a watch for every one of them.
 _EXCLUDED_MAX: Final = 8
 _PAGE_INODES: Final = 256
 
@@ -34,7 +36,7 @@ def slots(streams: int) -> Iterator[int]:
 
 @dataclass(slots=True, eq=False)
 class _Page:
-    """A group of inodes that the same stream was the last to watch, oldest first.
+    """A group of inodes, oldest first, whose most recent watches all came from the same stream.
 
     Pages let a search for one stream's watches skip the inodes that only other streams watch. An index per stream would do that
     too, but would take memory for each reader of a data set.
@@ -49,7 +51,8 @@ class Watchers:
     """The streams that watch one inode."""
 
     inode: int = 0
-    attributes: int = 0  # a subset of `inode`; the others have dropped a file's attributes, but kept its pages
+    # The streams in `inode` that also cache the attributes. The other streams in `inode` cache only the file's contents.
+    attributes: int = 0
     directory: int = 0
     credit: int = 0  # the invalidations that the directory watches may still cause together
     excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
@@ -124,7 +127,9 @@ class WatchTable:
         watchers.credit = min(watchers.credit + credit, CREDIT_MAX * watchers.directory.bit_count())
 
     def exclude(self, directory: int, child: int) -> None:
-        """Stop covering a child with the directory watches. Each stream that still caches it needs a watch on it."""
+        """Exclude a child from the watches on its directory. Any stream that still caches the child then needs an
+        inode watch.
+        """
         if (watchers := self.of(directory)).covering(child):
             # Dropping the oldest exclusion is safe: covering a child again can only cause a needless invalidation.
             watchers.excluded = (*watchers.excluded[1 - _EXCLUDED_MAX :], child)
@@ -273,9 +278,9 @@ class WatchTable:
 class ProxyWatches:
     """The leader's record of what one proxy's mounts may have cached in one volume. Each inode covers its children too.
 
-    These watches need not end, because a change costs at most one message for each node. When there are more than `limit`, they
-    are merged into ever wider ranges of inode numbers. Unlike a watch on everything, ranges leave out most files that were
-    created at other times or by other mounts.
+    Unlike a mount's watches, these do not end with an invalidation, because a change costs at most one message per proxy. When
+    there are more than `limit`, they are merged into ever wider ranges of inode numbers. Unlike a watch on everything, ranges
+    leave out most files that were created at other times or by other mounts.
     """
 
     limit: int

@@ -1,7 +1,7 @@
-"""A file that reserves disk space, so that a node can delete, start and revoke after something else has filled its disk.
+"""A file that reserves disk space, so that a node with a full disk can still start, delete files and revoke grants.
 
 A deletion needs a log entry, and the log is trimmed only after a checkpoint. Both need space before they free any. The file is
-released piece by piece, when the space is needed, because whatever has filled the disk would soon take the rest too.
+shrunk piece by piece as space is needed. If it were released at once, whatever has filled the disk would soon take that too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 SIZE_BYTES: Final = 8 << 20
-#: Checkpoints may shrink the file down to the first size, and the log down to the second.
+#: Checkpoints may shrink the file down to _FOR_LOG_BYTES, and the log may shrink it further, down to _FOR_EMERGENCIES_BYTES.
 _FOR_LOG_BYTES: Final = 4 << 20
 _FOR_EMERGENCIES_BYTES: Final = 2 << 20
 #: Enough for a small segment of the log, and a few small files.
@@ -38,7 +38,8 @@ class Ballast:
     def refill(self) -> None:
         """Grow the file to its full size, if the disk has at least twice the missing bytes free."""
         with contextlib.suppress(OSError):
-            if self.path.stat().st_size >= SIZE_BYTES:  # opening it for writing would wait for a disk that hangs
+            # Check the size first, because opening the file for writing would block if the disk hangs.
+            if self.path.stat().st_size >= SIZE_BYTES:
                 return
         with _resizing, contextlib.suppress(OSError), open(self.path, "ab", opener=_private) as file:
             if 0 < 2 * (SIZE_BYTES - file.tell()) <= shutil.disk_usage(self.data_dir).free:
@@ -65,7 +66,7 @@ class Ballast:
         with _resizing, contextlib.suppress(OSError), open(self.path, "r+b") as file:
             if (file_bytes := file.seek(0, os.SEEK_END)) > min_bytes:
                 file.truncate(max(file_bytes - size, min_bytes))
-                os.fsync(file.fileno())  # a journaling file system reuses the blocks only after that
+                os.fsync(file.fileno())  # a journaling file system reuses the freed blocks only after a sync
 
 
 def _private(path: str, flags: int) -> int:

@@ -3,16 +3,17 @@
 It owns the timer, the one worker thread that writes, and the result of the last attempt.
 
 Rules
- - A checkpoint starts every `interval_s`, or as soon as the hot layer exceeds a soft limit, if there is anything to write. One
-   runs at a time; entries applied meanwhile go into the new hot layer.
+ - New changes collect in memory, in the *hot layer* (layered.py). If there is anything to write, a checkpoint starts every
+   `interval_s`, or as soon as the hot layer exceeds a soft limit. Only one checkpoint runs at a time; entries applied meanwhile
+   go into a new hot layer.
  - After each checkpoint, `on_durable(index)` is called on the event loop: the log may be trimmed up to there.
  - Above a hard limit the server delays new operations with `below_limit`.
  - A full disk (StoreFull) sets `full` but does not stop the server. The layers stay in memory, and each interval tries again
    with the newer changes merged in (files created and deleted meanwhile need no space any more). While `full` is set, the
-   server refuses operations that need space. Those that free space continue, and use the space between the soft and the hard
-   limit.
- - Data kept alongside the state (`beside`: the changelog) is durable before the state that it led to. So after a crash, no
-   state lacks its history.
+   server refuses operations that need disk space. Operations that free space continue, and their changes wait in memory, up to
+   the hard limit.
+ - The changelog (`beside`) is made durable before the state. So after a crash, the changelog has the records of all entries
+   that the state includes.
  - Nothing is written while the store's state is replaced (`paused`).
  - Any other failure is final: `on_failed(error)` is called once, nothing more is written, and waiters get the error.
 
@@ -41,10 +42,10 @@ _BACKGROUND_SHARE: Final = 0.25
 
 @dataclass(frozen=True, slots=True)
 class CheckpointBounds:
-    """When a checkpoint is due, and how many changes may wait in memory (see Overlay.memory_bytes) before operations are
-    delayed.
+    """The soft limits at which a checkpoint starts, and the hard limits at which new operations are delayed.
 
-    The soft limits keep a checkpoint to about 10 ms of work for the other thread. The hard limits bound the server's memory.
+    Both apply to the changes that wait in memory (see Overlay.memory_bytes). The soft limits keep a checkpoint to about 10 ms
+    of work for the worker thread. The hard limits bound the server's memory.
     """
 
     interval_s: float = 1.0
@@ -102,7 +103,7 @@ class Checkpointer:
 
     @property
     def wait_s(self) -> float:
-        """How long the running checkpoint has waited for the disk, or the last one if that was longer. 0 if none runs."""
+        """The running checkpoint's wait for the disk, or the previous checkpoint's if that was longer. 0 if none is running."""
         return 0.0 if self._began_s is None else max(waiting_clock() - self._began_s, self._last_wait_s)
 
     @property
@@ -183,7 +184,7 @@ class Checkpointer:
                 yield
             finally:
                 if self._store.is_clean:
-                    self._full = None  # the changes that did not fit are gone
+                    self._full = None  # a new state has replaced the changes that did not fit
                 self._progress.set()
 
     async def close(self) -> None:

@@ -5,9 +5,9 @@ of new files are sequential, but they land in the middle of the map: after the l
 name of the next. So nearly every page would stay half empty permanently.
 
 When many new keys go into the gap between two old ones, this module first removes the old keys that follow on the same page,
-and reinserts them after the new ones. It finds those keys in the file as of the last commit. The current transaction may have
-changed the page since, which only costs density. A file takes 328 bytes without this, and 212 with it
-(docs/internals/decisions/0001-overlay-over-lmdb.md).
+and reinserts them after the new ones. It finds those keys in the LMDB file as of the last commit. If the current transaction
+has changed the page since, pages end up less full, but the data is still correct. The metadata of one file takes 328 bytes
+without this module, and 212 with it (docs/internals/decisions/0001-overlay-over-lmdb.md).
 
 It works inside one write transaction of lmdb_store.py, which also translates its errors.
 """
@@ -26,8 +26,8 @@ from keelfs.metaserver.store.page_walk import PageFile
 #: The number of new keys in one gap that justifies moving up to a page of old ones.
 _GAP_KEYS: Final = 16
 
-#: LMDB refills a page from its neighbors, key by key, once it is less than a quarter full. So a page that would fall below this
-#: fraction gets some new keys first.
+#: LMDB refills a page from its neighbors, key by key, once it is less than a quarter full. To avoid that, if removing old keys
+#: would leave a page below this fraction, some new keys are inserted first.
 _FILL_MIN: Final = 0.3
 
 #: A larger value may be stored on overflow pages, and is not moved.
@@ -37,7 +37,7 @@ Pair = tuple[bytes, bytes]
 
 
 class DenseWriter:
-    """Writes changes into LMDB so that pages fill. Call `write` with runs of keys, all in ascending order; then `finish`."""
+    """Writes changes into LMDB so that pages fill. Call `write` with batches of keys, all in ascending order; then `finish`."""
 
     def __init__(self, txn: lmdb.Transaction[bytes], committed: PageFile, changes: Mapping[bytes, bytes | None]) -> None:
         self._txn = txn

@@ -8,12 +8,15 @@ from typing import Final
 
 from keelfs.metaserver.store.errors import StoreFull
 
-#: A copy must leave this much of the disk free, and a reader may always cost this much.
+#: A copy must leave this much of the disk free. A long read may always use up to this much space.
 MARGIN_BYTES: Final = 128 << 20
 
 
 def fills_disk(path: Path, cost_bytes: int) -> bool:
-    """Whether a reader has used more than half of the space that would be free without it. Raises OSError."""
+    """Whether a long read, which has used `cost_bytes` of disk space, must be stopped. Raises OSError.
+
+    That is the case if it has used more than MARGIN_BYTES, and more than the space that is still free.
+    """
     return cost_bytes > MARGIN_BYTES and cost_bytes > shutil.disk_usage(path).free
 
 

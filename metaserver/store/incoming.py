@@ -1,4 +1,4 @@
-"""A data file that receives another state beside the current one, until LmdbStore.adopt replaces the current one with it.
+"""A temporary LMDB file that receives a new state, until LmdbStore.adopt makes it the store's data file.
 
 The keys arrive in order, so LMDB fills page after page and never splits one. The file is written in transactions of a few MiB
 without a sync, and synced every 32 MiB. So memory stays bounded, and the log's own syncs never wait long for the disk. The file
@@ -45,8 +45,8 @@ class IncomingFile:
         self._keys = 1  # the store's own record is the first key
         self._uncommitted = self._unsynced = 0
         self.finished = False
-        #: Whether the file has its final name. After that, a file at `path` belongs to another object.
-        #: If `adopt` failed after that, it is unknown which of the two states a restart finds.
+        #: Whether `adopt` has renamed the file. From then on, any file at `path` belongs to a later IncomingFile and must not
+        #: be removed. If `adopt` fails after the rename, a restart may find either the old or the new state.
         self.adopted = False
         try:
             with translated(path):

@@ -1,4 +1,4 @@
-"""The store's layers as one map: hot changes on top of frozen changes on top of the data on disk.
+"""Presents three layers as one map: new (*hot*) changes, over *frozen* changes that are being saved, over the disk.
 
 checkpointer.py moves changes between the layers:
 
@@ -8,10 +8,10 @@ checkpointer.py moves changes between the layers:
     refreeze        loop thread    after write_frozen failed: newer changes join the frozen ones for the next attempt
     adopt           loop thread    another state replaces all three layers
 
-Every change is in one of the layers at any moment, so a failure between two moves loses nothing in memory. After a crash, the
-log restores everything after `index_durable`. Writes without a following `mark_applied` belong to an entry that was only partly
-applied. They are never frozen; otherwise the disk would hold part of an entry under the index before it. The chain digest moves
-and is stored with the index.
+Every change is in one of the layers at any moment, so a failure between two of these steps loses nothing in memory. After a
+crash, the log restores everything after `index_durable`. Writes without a following `mark_applied` belong to an entry that was
+only partly applied. They are never frozen; otherwise the disk would hold part of an entry under the previous entry's index. The
+chain digest is frozen and stored together with the index.
 
 Only one thread may use this object, except for `write_frozen`. A `view` may be read in another thread.
 """
@@ -38,14 +38,14 @@ from keelfs.metaserver.store.view import View
 
 _T = TypeVar("_T")
 
-#: Limits on what reads add to the cache: the number of keys, and the size of a value, which is enough for an inode. Written
-#: values leave the cache when the hot layer is frozen.
+#: Limits on the values that reads add to the cache: their number, and the size of each. _READ_BYTES_MAX is enough for an inode.
+#: Written values leave the cache when the hot layer is frozen.
 _READS_MAX: Final = 1024
 _READ_BYTES_MAX: Final = 128
 
 
 class _Cache(dict[bytes, bytes | None]):
-    """A dict that gets a missing value from a function of its owner. A hit runs no Python code."""
+    """A dict that loads a missing value through `__missing__`, which is set per instance. A hit runs no Python code."""
 
     __slots__ = ("__missing__",)
     __missing__: Callable[[bytes], bytes | None]
@@ -57,10 +57,10 @@ def check_applied(current: int, index: int) -> None:
 
 
 class LayeredStore:
-    """The core's WriteTxn on a node. `get` is the cache's own method, `put` and `delete` the hot layer's.
+    """Implements the core's WriteTxn on a node. `get` is bound directly to the cache, and `put` and `delete` to the hot layer.
 
     `index_applied` is the last entry whose effects are in the map, and `digest` the chain digest at that index (chain.py).
-    `writes` has the writes since the last `mark_applied`, as chain.py lists them. Do not keep them.
+    `writes` has the writes since the last `mark_applied`, in the format of chain.py. That list is reused, so do not keep it.
     """
 
     def __init__(self, disk: LmdbStore) -> None:
@@ -150,7 +150,10 @@ class LayeredStore:
 
     @contextmanager
     def spooling(self, prefixes: tuple[bytes, ...]) -> Iterator[Spool]:
-        """Make new checkpoints also write their pairs with these prefixes to a file. One at a time. Raises OSError."""
+        """Within this context, checkpoints also copy their pairs with these prefixes to a file (spool.py).
+
+        Only one such context may be active at a time. Raises OSError.
+        """
         spool = self._disk.spool = Spool(self._disk.data_path.parent, prefixes)
         try:
             yield spool
@@ -232,8 +235,11 @@ class LayeredStore:
         self._disk.write(self._frozen.changes, self._index_frozen, self._digest_frozen)
 
     def checkpointed(self) -> Overlay:
-        """Switch reads to the new data on disk, after write_frozen has returned. The dropped layer is returned, because freeing
-        many keys at once takes noticeable time (see Overlay.dissolve)."""
+        """Switch reads to the new data on disk, after write_frozen has returned.
+
+        Returns the dropped layer, so that the caller can free it gradually (Overlay.dissolve). Freeing many keys at once would
+        take noticeable time.
+        """
         if self._frozen is None:
             raise RuntimeError("there is no frozen layer")
         self._resident.forget()

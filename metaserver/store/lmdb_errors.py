@@ -14,7 +14,7 @@ import lmdb
 from keelfs.metaserver.store.errors import StoreCorrupt, StoreDenied, StoreError, StoreFull, StoreMissing, StoreVersion
 from keelfs.metaserver.store.pairs import KEY_MAX
 
-#: More than LMDB writes with one call.
+#: The size of the test allocation in `_has_space`. It exceeds what LMDB writes with one call.
 _PROBE_BYTES: Final = 4 << 20
 
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})

@@ -95,9 +95,9 @@ class LmdbStore:
         """Open the store in `directory`. With `create`, an empty one is created if there is none.
 
         A read-only store takes no lock, and can read a store that a server has open; it sees checkpoints only. `verify` reads
-        every page first. `readahead` is for a process that reads most of the state. `has_log` means that the caller replays a
-        log and refuses a gap before it, so a checkpoint that the disk has lost can safely be rolled back. Raises StoreError and
-        its subclasses.
+        every page first. `readahead` is for a process that reads most of the state. `has_log` allows rolling back a last
+        checkpoint that the disk has partly lost. That is safe only if the caller replays a log, and refuses a gap between the
+        checkpoint and that log. Raises StoreError and its subclasses.
         """
         if create and not readonly:
             _make_directory(directory)
@@ -182,8 +182,8 @@ class LmdbStore:
     def reader(self) -> DiskReader:
         """Open a reader of the last commit for another thread. `renew` does not affect it.
 
-        Close it, because until then LMDB cannot reuse the pages that it sees. `close`, `grow` and `adopt` close it, and so does
-        `write` when space runs short.
+        Close the reader when done, because until then LMDB cannot reuse the pages that the reader sees. The store closes all
+        readers in `close`, `grow` and `adopt`, and may close some in `write` when disk space runs short.
         """
         with translated(self._path):
             reader = DiskReader(self._path, self._env, self._readers.discard)
@@ -263,9 +263,9 @@ class LmdbStore:
     def adopt(self, incoming: IncomingFile) -> None:
         """Switch atomically to the incoming state, by a rename (see LayeredStore.adopt).
 
-        LMDB keeps in lock.mdb the number of the last transaction *of this file*. So lock.mdb is removed as well, before the
-        rename and after it, in case an external reader has created it in between. Readers keep the old data that they have
-        open.
+        lock.mdb holds the number of the old data file's last transaction, which would be wrong for the new file. So lock.mdb is
+        removed before the rename, and again after it, in case an external reader has recreated it in between. External readers
+        keep the old data that they have open.
         """
         if self._writing:
             raise RuntimeError("a checkpoint is being written")
@@ -407,8 +407,10 @@ class DiskReader:
             raise StoreClosed(f"{self._path}: the view of the state was closed")
 
     def close(self) -> None:
-        """Close the reader from any thread; may be called again. Waits until a running call has read its page, or its MiB
-        of a copy."""
+        """Close the reader. This is thread-safe and idempotent.
+
+        If another thread is reading, this waits until that thread has finished its current page of pairs, or MiB of a copy.
+        """
         self._closed = True
         if self._pipe is not None:
             self._pipe.shut()

@@ -1,12 +1,13 @@
-"""Digests of key ranges at marked indexes, for comparing replicas.
+"""Computes digests of key ranges at given log indexes, for comparing replicas.
 
-A marker names a range: a number of keys after a given key. So no digest takes long or pins pages for long, however large the
-state is. A marker without a valid range means the whole state.
+A *marker* is a log entry that names a range: a number of keys after a given key. Ranges keep each digest short, so that it does
+not pin LMDB's pages for long, however large the state is. A marker without a valid range means the whole state.
 
-A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
-last MARKS_MAX marks are kept. At most WAITING_MAX views wait at once, because each holds memory and pages. When there are more
-(several comparisons at once, or a replay of old markers), the oldest are dropped, and requests for them fail. Requests may wait
-for MARKS_MAX indexes that are not reached yet; the nearest ones stay.
+Applying a marker creates a *mark*: a view of the state at that index, and later its digest. A worker thread computes the
+digests one after the other, and the last MARKS_MAX results are kept. At most WAITING_MAX views wait at once, because each holds
+memory and pages. When there are more (several comparisons at once, or a replay of old markers), the oldest are dropped, and
+requests for them fail. Requests may also wait for up to MARKS_MAX future indexes. Beyond that, the requests for the highest
+index fail.
 
 Everything runs on the event loop, except the computation of digests.
 """
@@ -153,7 +154,7 @@ class Marks:
                 digest = await asyncio.to_thread(digest_of, view, self._marks[view.index].key_range)
             except StoreError as error:
                 self._give_up(view, str(error))
-            except Exception as error:  # the requests fail; nothing else depends on it
+            except Exception as error:  # fail only the requests for this digest; nothing else depends on it
                 self._give_up(view, f"{type(error).__name__}: {error}")
             else:
                 self._settle(view, digest)

@@ -69,7 +69,8 @@ class Overlay:
         self.trace: list[bytes] = []  # the writes since `settle`, in the form that chain.fold takes
         self.replaced: list[bytes | None] = []  # for each write, the key's previous value in this layer, or ABSENT
         self._new: list[bytes] = []  # keys that are not in the index yet
-        self._taken_back: set[bytes] = set()  # keys that are in the index, and may not be in `changes`
+        # Keys whose writes were undone: still in the index, but perhaps not in `changes`.
+        self._taken_back: set[bytes] = set()
         # A single key, the usual case, is stored without a list for speed.
         self._groups: dict[bytes, list[bytes] | bytes] = {}
         self._heads: dict[int, list[bytes]] = {}  # first byte -> the groups' names
@@ -107,7 +108,9 @@ class Overlay:
         self.trace += (DELETED, key)
 
     def settle(self) -> None:
-        """Make the writes so far permanent."""
+        """Finish an entry: index its new keys and drop its undo information, so that `take_back` no longer undoes
+        its writes.
+        """
         self._index()
         self.trace.clear()
         self.replaced.clear()

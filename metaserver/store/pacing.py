@@ -17,9 +17,9 @@ from typing import Any, Final
 #: The number of keys between two calls of `rest`, for work that takes about half a microsecond per key.
 STRETCH_KEYS: Final = 256
 
-#: The number of keys that go to LMDB in one call. The binding releases and reacquires the lock for every key, but a waiting
-#: thread seldom gets it in between, so the loop may wait for a whole run. Very large layers get longer runs, to keep their
-#: number near _RUNS_MAX.
+#: The number of keys that go to LMDB in one call, called a run. The binding releases and reacquires the interpreter lock for
+#: every key, but a waiting thread seldom gets the lock in between, so the loop may wait for a whole run. Very large layers get
+#: longer runs, to keep the number of runs near _RUNS_MAX.
 RUN_KEYS: Final = 64
 _RUNS_MAX: Final = 1024
 

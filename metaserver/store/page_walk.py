@@ -81,9 +81,9 @@ def check_pages(path: Path) -> None:
 def undo_lost_commit(path: Path) -> bool:
     """Roll back the last commit if it refers to appended pages that the file never got. Returns whether it was rolled back.
 
-    When ext4 fails, fdatasync may report success for appended pages whose journal transaction was aborted. LMDB then overwrites
-    its header, which needs no journal. The rollback is safe, because a commit never overwrites a page of the previous commit.
-    Raises StoreCorrupt, OSError.
+    When ext4 fails, fdatasync may report success for appended pages although their journal transaction was aborted. LMDB then
+    updates its header in place. That write needs no journal, so it succeeds, and the header refers to the missing pages. The
+    rollback is safe, because a commit never overwrites a page of the previous commit. Raises StoreCorrupt, OSError.
     """
     with PageFile(path) as file:
         offset = file.meta.txn % 2 * file.page_bytes  # commits alternate between the two headers
@@ -95,7 +95,8 @@ def undo_lost_commit(path: Path) -> bool:
             file.check_commit(file.meta)
             return False
         file.check_commit(previous)
-    with path.open("r+b", buffering=0) as out:  # the header keeps its transaction's number
+    # Copy the previous commit's trees into the newest header, but keep that header's transaction number.
+    with path.open("r+b", buffering=0) as out:
         trees = os.pread(out.fileno(), 2 * _TREE.size + _PAGE_NUMBER.size, previous_offset + _META_TREES_AT)
         os.pwrite(out.fileno(), trees, offset + _META_TREES_AT)
         os.fdatasync(out.fileno())
@@ -166,7 +167,7 @@ class PageFile:
             page, flags, offsets = self._read(number, depth)
             if not flags & _BRANCH:
                 return Leaf([_key_at(page, offset) for offset in offsets], [_node_bytes(page, offset) for offset in offsets])
-            # The first child has no key: it takes everything below the second's.
+            # The first child has no separator key. It holds all keys below the second child's separator.
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             number, depth = _child_at(page, offsets[child]), depth + 1
 

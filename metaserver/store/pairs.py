@@ -11,8 +11,10 @@ Pair = tuple[bytes, bytes]
 
 
 def check_key(key: bytes) -> None:
-    """Reject keys that the disk cannot store, now rather than at the next checkpoint, so that the traceback shows the
-    caller."""
+    """Raise ValueError for a key that the store cannot hold.
+
+    Checking at the write, instead of at the next checkpoint, puts the faulty caller into the traceback.
+    """
     if not 0 < len(key) <= KEY_MAX:
         raise ValueError(f"a key has 1..{KEY_MAX} bytes, not {len(key)}")
     if key[0] == RESERVED_BYTE:

@@ -34,7 +34,7 @@ _T = TypeVar("_T")
 #: A function that reads the state and has no side effects.
 Read = Callable[[ReadTxn], object]
 
-#: The owner whose reads go first, because every change waits for them.
+#: The `owner` for prefetches of log entries. These go first, because every change waits for them.
 LOG: Final = "log"
 THREADS: Final = 16
 #: Each page fault keeps `is_on` true for this much longer, up to ON_S from now. Attempts are slow, so a stray fault must not
@@ -77,7 +77,8 @@ class _InconsistentTxn:
         self._count()
         for key, on_disk in self.disk.scan(prefix, after):
             self._count()
-            # A deleted entry would name a missing inode, and abort the read.
+            # Skip keys that are deleted in memory. A deleted directory entry would refer to a missing inode, and the resulting
+            # error would end the prefetch early.
             if (value := self._in_memory(key)) is not None:
                 yield key, on_disk if value is ABSENT else value
 
@@ -141,7 +142,7 @@ class Prefetcher:
         self._off_s = min(max(self._off_s, now_s) + faults * ON_PER_FAULT_S, now_s + ON_S)
 
     def faults(self) -> dict[str, int]:
-        """Return the page faults of the event loop and of the prefetch threads. The loop's include those outside the state."""
+        """Return the major page faults of the event loop's thread, whatever their cause, and of the prefetch threads."""
         return {"loop": _faults(), "prefetch": self._thread_faults}
 
     def attempt(self, work: Callable[[], _T]) -> _T:
@@ -150,7 +151,7 @@ class Prefetcher:
 
     def would_block(self, read: Callable[[], object]) -> bool:
         """Return whether `read` would have to wait for the disk. Its result and any error are discarded."""
-        with contextlib.suppress(Exception):  # the request has not been validated yet
+        with contextlib.suppress(Exception):  # the read comes from an unvalidated request, so it may raise anything
             try:
                 self.attempt(read)
             except WouldBlock:
@@ -160,7 +161,8 @@ class Prefetcher:
     def prefetch(self, owner: Hashable, reads: Sequence[Read], part: Hashable = None) -> asyncio.Future[None]:
         """Run `reads`, which must not be empty, in threads. Returns a future that completes after the last, and never fails.
 
-        Owners take turns, and so do the parts of each owner. The queue is unbounded, so each owner must limit its own reads.
+        Reads are scheduled round robin by `owner`, such as an identity, and within an owner by `part`, such as a stream. The
+        queue is unbounded, so each owner must limit its own reads.
         """
         batch = _Batch(len(reads), asyncio.get_running_loop().create_future())
         self._waiting.setdefault(owner, OrderedDict()).setdefault(part, deque()).extend([(read, batch) for read in reads])

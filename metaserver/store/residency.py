@@ -20,11 +20,11 @@ from keelfs.metaserver.store.errors import StoreCorrupt, WouldBlock
 from keelfs.metaserver.store.page_walk import PageFile, PageSpan
 from keelfs.metaserver.store.pairs import Pair
 
-#: A page that was found in memory is assumed to stay there for this long. Locating a page takes about 25 µs, and a cached
-#: lookup 1 µs.
+#: A page that was found in memory is assumed to stay there for this long, because checking again is slow: locating a page takes
+#: about 25 µs, against 1 µs for a cached answer.
 KNOWN_S: Final = 1.0
 _KNOWN_MAX: Final = 4096
-#: One attempt locates at most this many pages, which bounds its time.
+#: At most this many pages are located after each `begin`, which bounds the time spent. Further ones raise WouldBlock.
 WALKS_MAX: Final = 256
 
 _UNKNOWN: Final = PageSpan(b"", None, b"", {})
@@ -54,7 +54,7 @@ class _Pages:
         """Raise WouldBlock unless these pages of LMDB are in memory."""
         start, size = first * self.file.page_bytes, count * self.file.page_bytes
         if start + size > self.file.size:
-            return  # the file is damaged, which is left to the actual read
+            return  # the file is damaged; leave that for the actual read to find
         skew = start % mmap.PAGESIZE
         residency = ctypes.create_string_buffer(-(-(skew + size) // mmap.PAGESIZE))
         failed = _libc.mincore(self._address + start - skew, skew + size, residency)

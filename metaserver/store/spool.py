@@ -1,7 +1,8 @@
 """Copies the pairs that checkpoints write into a file, for a process that scans the state across several transactions.
 
-A pair is in the file before its checkpoint is committed. So the scan and the file together have every pair of the last state
-that the scan has seen. gc would delete the data of a pair that is missing, so each record has checksums:
+A pair is appended to this *spool* file before its checkpoint is committed. So the scan and the spool together have every pair
+of the last state that the scan has seen. If a pair were missing, `keelfs gc` would delete the data that it refers to, so each
+record has checksums:
 
     length of the body   CRC32C of the body   CRC32C of these two   the body: a marshalled list of pairs
 """
@@ -32,7 +33,8 @@ class Spool:
 
     def __init__(self, directory: Path, prefixes: tuple[bytes, ...]) -> None:
         """Create an empty spool file. Raises OSError."""
-        self.path: Final = directory / f"{_NAME}.{secrets.token_hex(8)}"  # a checkpoint may still write to an earlier one
+        # The name is unique, because a running checkpoint may still write to an earlier spool.
+        self.path: Final = directory / f"{_NAME}.{secrets.token_hex(8)}"
         self.error: OSError | None = None
         self._prefixes = prefixes
         self.path.touch(0o600)
@@ -62,7 +64,7 @@ def read(path: Path) -> Iterator[Pair]:
             head_crc = int.from_bytes(file.read(_CRC_BYTES))
             length, crc = _HEAD.unpack(_checked(path, head, head_crc))
             if file.tell() + length > size:
-                return  # a later checkpoint is being written
+                return  # an incomplete record of a later checkpoint, which is still being written
             yield from marshal.loads(_checked(path, file.read(length), crc))
 
 

@@ -2,8 +2,9 @@
 
     SEPARATOR   the compacted data file of a checkpoint, in whole pages   SEPARATOR   the changes since that checkpoint
 
-Each separator is a chunk of its own, and no stream of pairs (state_stream.py) begins like it. The changes are such a stream.
-In it, a deleted key has an empty value, and every other value has one extra byte in front.
+Each separator is a chunk of its own. No stream of pairs (state_stream.py) begins with those bytes, so a reader can tell the two
+formats apart. The changes are encoded as a stream of pairs, in which a deleted key has an empty value, and every other value
+has one extra byte in front.
 """
 
 from __future__ import annotations

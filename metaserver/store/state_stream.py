@@ -25,7 +25,7 @@ CHUNK_BYTES: Final = 256 << 10
 #: Each value comes from one log entry, and an entry has at most 16 MiB.
 VALUE_MAX: Final = 16 << 20
 
-#: A run of pairs is no longer than RUN_KEYS and ends when it has this many bytes of values.
+#: `decode` yields a list as soon as it has RUN_KEYS pairs, or this many bytes of values.
 _RUN_BYTES: Final = 1 << 20
 
 STATE_DIGEST_BYTES: Final = 32

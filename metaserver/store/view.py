@@ -29,8 +29,11 @@ _BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
 
 
 class View:
-    """The state as of one index. Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread
-    at a time. Any thread may call `close`."""
+    """The state as of one index.
+
+    Either read it once, with `pairs` or `copy` in a single thread, or use it as a ReadTxn from one thread at a time. Any thread
+    may call `close`.
+    """
 
     def __init__(self, source: DiskReader, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
         """Create a view of `changes` on top of `source`. The view takes ownership of `changes`."""

@@ -1,10 +1,11 @@
 """Handles the node's events: applies committed entries, answers calls, and tracks the node's role and membership.
 
 Rules:
-- An event only queues its handler, which the driver runs later. So the role and the membership here are those of the last
-  handled event: they match the state, while the node may be ahead.
-- `on_leading(True)` is called when this node has applied the first entry of its own term: the state then holds everything
-  acknowledged before. `on_leading(False)` is called after all calls of that leadership have been answered.
+- An event only queues its handler, which NodeDriver runs later. So the role and the membership here are those of the last
+  handled event. They are consistent with the applied state, while the RaftNode may already have newer ones.
+- `on_leading(True)` is called when this node has applied the first entry of its own term, because the state then holds all
+  writes that earlier leaders have acknowledged. `on_leading(False)` is called after all calls of that leadership have been
+  answered.
 - After a failure nothing is applied any more, and all open and all later calls get Stopped.
 """
 
@@ -87,7 +88,7 @@ class EventHandler:
 
     def halted(self, error: ReplicationError) -> None:
         if isinstance(error, StateWrong):
-            # Mark the disk right away, because the process may exit before the queue is handled.
+            # Mark the data directory as diverged right away, because the process may exit before the queued event is handled.
             self._on_state_wrong(str(error))
         self._events.append(partial(self.fail, error))
 
@@ -99,7 +100,8 @@ class EventHandler:
         try:
             self._finish(entry, token, self._apply_one(entry, token))
         except Exception as error:
-            # Skipping the entry would make this replica diverge, and retrying it would repeat its side effects (hazard E11).
+            # Skipping the entry would make this replica diverge, and retrying it would repeat its side effects (hazard E11 in
+            # docs/internals/raft.md).
             log.exception("applying entry %d failed; the node stops", entry.index)
             stopped = Stopped(f"applying entry {entry.index} failed: {error!r}")
             stopped.__cause__ = error
@@ -146,10 +148,11 @@ class EventHandler:
         self._transport.reconcile()
 
     def fail(self, error: ReplicationError) -> None:
-        """Stop permanently, and report the error to the owner."""
+        """Stop permanently, and report the error to the replicator through the future `failed`."""
         if not self._broken:
             self.abort(str(error))
-            self._driver.input(self._driver.node.halt, error)  # so that the others elect a leader at once
+            # The node stops sending, so that the others elect a new leader.
+            self._driver.input(self._driver.node.halt, error)
         if not self._failed.done():
             self._failed.set_result(error)
 

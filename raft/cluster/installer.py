@@ -1,4 +1,4 @@
-"""The steps of creating and installing a state image that touch the log or the node. image/transfer.py does the rest."""
+"""Gives image/transfer.py the access to the log and the node that it needs to create and install state images."""
 
 from __future__ import annotations
 

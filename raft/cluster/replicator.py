@@ -83,7 +83,7 @@ class ClusterOptions:
 
 
 class ClusterReplicator:
-    """The replicator of a cluster. `failed` resolves to the reason when it stops by itself."""
+    """The replicator of a cluster. If an error stops it, the future `failed` resolves to that error."""
 
     failed: asyncio.Future[ReplicationError]
     identity: NodeIdentity
@@ -266,7 +266,8 @@ class ClusterReplicator:
         if self._calls.stopped is not None:
             done(Stopped(self._calls.stopped))
         elif self._options.peer_listen is None and self._events.leading:
-            # No other node can lead, and entries are applied before they are acknowledged. So a read need not wait for a sync.
+            # This is a single server, so no other node can lead, and entries are applied before they are acknowledged. The read
+            # can therefore be answered at once, without waiting for a sync.
             self._driver.expect_reads()
             done(self._state.index_applied)
         else:
@@ -283,7 +284,8 @@ class ClusterReplicator:
 
     def trim(self, index: int) -> None:
         if self._calls.stopped is None:
-            # Entries whose effects are only in memory must stay in the log, or a restart would lose them (hazard E4).
+            # Entries whose effects are only in memory must stay in the log, or a restart would lose them (hazard E4 in
+            # docs/internals/raft.md).
             self._driver.input(self._trim, min(index, self._state.index_durable))
 
     def _trim(self, index: int) -> None:
@@ -430,7 +432,10 @@ class _MemberRecords:
             asyncio.get_running_loop().call_soon(self._record_moves)  # deferred, to avoid reentering the driver
 
     def _record_progress(self) -> None:
-        """Record each follower's last committed and durable entry, which it can lose only through a disk fault."""
+        """Record in the peer book the last committed entry that each follower has stored durably.
+
+        If a follower later reconnects without that entry, its disk has lost data or is an old copy.
+        """
         node = self._driver.node
         for name, peer in node.peers.items():
             # A later leader may legitimately truncate uncommitted entries. Recording one would make a healthy disk look like an
@@ -458,7 +463,10 @@ class _MemberRecords:
 
 
 def require_base_if_used(disk: Disk, directory: str) -> None:
-    """Raise LogCorrupt if a used directory has lost its base file. It would otherwise be taken for a new single server."""
+    """Raise LogCorrupt if a directory that has been used before lacks the file `base`, which holds the membership.
+
+    Without this check, the directory would be mistaken for that of a new single server.
+    """
     names = disk.list(directory)
     if BOOK_NAME in names and BASE_NAME not in names:  # every start creates the peer book
         raise LogCorrupt(

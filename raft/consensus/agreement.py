@@ -1,9 +1,9 @@
 """Compares the replicas' state digests and decides which node is wrong when they differ. Pure.
 
-Every node keeps a chain digest of its changes (api.StateMachine.digest). Followers report theirs with their acknowledgements,
-and the leader compares them. Once a chain differs, it differs at every later index, so reports may come at any index. The
-verdict needs one index at which a majority agrees: the nodes that differ from that majority are wrong. Without such a majority
-there is no verdict.
+Every node keeps a chain digest of its changes (api.StateMachine.digest). Followers send their digest with each acknowledgement,
+and the leader compares it with its own. Once two chain digests differ, they differ at every later index, so followers need not
+report every index. A verdict needs one index at which a majority agrees: the nodes that differ from that majority are wrong.
+Without such a majority there is no verdict.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 
 DIGESTS_MAX: Final = 4096
-MISMATCHES_MAX: Final = 256  # digests kept per differing node: the verdict needs reports of other nodes at the same index
+# Mismatches kept per node. Several are kept, because a verdict needs an index that other nodes have reported too.
+MISMATCHES_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,7 @@ class Agreement:
         self.record(index, digest)
 
     def forget(self, name: str) -> None:
-        """Drop the node's reports: its disk or its state was replaced."""
+        """Drop a node's reports, after its disk or its state was replaced."""
         self._reported.pop(name, None)
 
     def report(self, name: str, index: int, digest: bytes) -> int:

@@ -1,11 +1,14 @@
-"""Decides which followers get entries immediately, and when the others get a batch. Pure; lives for one leadership.
+"""Decides which followers get entries immediately, and when the others get a batch.
+
+It does no I/O. A node creates a new Batching each time it becomes leader.
 
 Processing a small entry costs a follower far less than waking up for it. So only as many voters as the quorum needs are
-*prompt*: they get every entry and every read round immediately. The other followers get their entries when the batch closes.
-Messages with entries carry the commit index as of the last close, so all followers apply entries in batches.
+*prompt*: they immediately get every entry, and every *round* of heartbeats that confirms reads (reads.py). The other followers
+get their entries when the current batch closes. Messages with entries carry the commit index of the last closed batch, so all
+followers apply entries in batches.
 
-A batch closes when it reaches a size or age limit, or when the prompt followers are slow to answer. It is then sent to all
-followers, and a follower that answers before a prompt one replaces it.
+A batch closes when it reaches a size or age limit, or when the prompt followers are slow to answer. The batch is then sent to
+all followers. A follower that answers before a prompt follower takes that follower's place.
 
 Batching only delays messages, as a network may, so no guarantee depends on it.
 """
@@ -56,7 +59,7 @@ class Batching:
         self._late_at = inf
 
     def expect_quorum(self, now: float) -> None:
-        """Set the deadline, unless one is set, for answers to an entry or a round that only the prompt followers have."""
+        """Set the deadline by which the prompt followers must answer, unless one is set. If they miss it, the batch closes."""
         if self._late_at == inf:
             self._late_at = now + self._timing.late_s
 
@@ -68,7 +71,9 @@ class Batching:
         self.prompt = sorted(candidates, key=lambda name: name not in self.prompt)[:needed]
 
     def overtake(self, name: str, peers: Mapping[str, Progress]) -> None:
-        """Let the voter `name`, which is not prompt and has just answered, replace a prompt one that is behind it."""
+        """Make the voter `name`, which has just answered, prompt in place of a prompt voter that has acknowledged
+        less, if any.
+        """
         peer = peers[name]
         for position, other in enumerate(self.prompt):
             if other not in peers or (peers[other].match, peers[other].round) < (peer.match, peer.round):

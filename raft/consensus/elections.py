@@ -3,8 +3,8 @@
 Raft (extended version) sections 5.1, 5.2, 5.4.1; thesis 3.10 (transfer), 6.2 (CheckQuorum), 9.6 (PreVote), 4.2.3 (stickiness).
 Rules:
 - A term or a vote is durable before any other node can learn of it: `set_term` returns when it is, and `flush` sends answers.
-- A node that accepts a leader records its vote for it. So a new disk that joins under an old name, in a term in which the old
-  disk voted, can never elect a second leader for that term.
+- A node that accepts a leader records that leader as its vote. Otherwise a node whose disk was replaced could vote again in a
+  term in which it had voted with its old disk, and help to elect a second leader.
 - A node increments its term only after a majority has agreed to vote for it (PreVote), and nodes that still hear from a leader
   do not agree. So a node that rejoins the cluster does not depose the leader.
 - A leader that has not heard from a majority for an election timeout steps down: it could not commit anything, and its
@@ -34,9 +34,10 @@ NEVER = float("inf")
 
 
 class NodeEvents(Protocol):
-    """The events that a node reports to its owner.
+    """The events that a RaftNode reports to its owner, the replicator.
 
-    They are called on the node's thread, during any of its inputs, and must not call back into the node.
+    A `token` is the opaque object that the owner has passed with a request. The methods are called on the node's thread, from
+    within any of the node's methods, and must not call back into the node.
     """
 
     def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
@@ -89,7 +90,7 @@ class Elections(Upstream):
         self._pre_vote_term = 0  # the term of the current PreVote round; 0 if there is none
         self._leader_contact_at = -NEVER
         self._led_at = -NEVER  # when this node last heard from a leader or was the leader; not reset by a disconnect
-        self._replies: list[tuple[str, Message]] = []  # sent when the terms and votes in them are durable
+        self._replies: list[tuple[str, Message]] = []  # replies that are held back until their term and vote are durable
         self._transfer_to: str | None = None
         self._transfer_token: object | None = None
         self._transfer_until = NEVER
@@ -141,8 +142,8 @@ class Elections(Upstream):
     def _follow(self, term: int, leader: str | None) -> None:
         """Become a follower in `term`, of `leader` if it is known. Ends this node's leadership or candidacy."""
         was_leader = self.role == LEADER
-        # Record the leader as this node's vote, even if it never asked for one. This disk may have replaced one that voted in
-        # this term, and a second vote under the same name could elect a second leader.
+        # Record the leader as this node's vote, even if the leader never asked for a vote. This node may already have voted in
+        # this term with a disk that has since been replaced, and a second vote could elect a second leader.
         if term > self.term:
             self.set_term(term, leader or "")
         elif leader is not None and not self.voted_for:
@@ -189,8 +190,8 @@ class Elections(Upstream):
         # not be counted together with them.
         self.set_role(FOLLOWER)
         self.leader = None
-        # The real term stays unchanged. Otherwise a partitioned node would raise it at every timeout, and depose the leader
-        # when it reconnects (hazard E20).
+        # The real term stays unchanged. Otherwise a partitioned node would raise its term at every timeout, and depose the
+        # leader on reconnecting (hazard E20 in docs/internals/raft.md).
         self._pre_vote_term = self.term + 1
         self._votes = {self.name}
         self._election_at = self._clock() + self._election_timeout()
@@ -272,7 +273,9 @@ class Elections(Upstream):
         self.set_term(term, voted_for)
         election_at, was_leader = self._election_at, self.role == LEADER
         self._follow(term, None)
-        if not was_leader:  # a leader has no running timer to keep
+        # Undo the restart of the election timer by `_follow`, because only a granted vote may restart it. A former leader had
+        # no timer running, and keeps the new one.
+        if not was_leader:
             self._election_at = election_at
 
     def _on_vote_reply(self, sender: str, message: VoteReply) -> None:

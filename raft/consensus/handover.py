@@ -1,4 +1,6 @@
-"""A leader that cannot do its job hands over to a node that can, by the rule in fitness.py.
+"""Transfers the leadership from a node that is too slow to a fitter one.
+
+Nodes are compared by their *strain*: their worst measured wait, as a percentage of the tolerated time (fitness.py).
 
 Rules:
 - Each voter probes the others once a second. A probe carries the sender's strain, and the replies measure the round trip to a
@@ -7,7 +9,7 @@ Rules:
   as the leader for a while.
 - If the transfer fails, the leader steps down anyway, because its own fault may be what blocks the transfer.
 - A node that has handed over keeps reporting its old strain for a while, in case the load of leading caused that strain.
-- A node that would have to hand over lets the others run for election first.
+- A node that is so strained that it would give up the leadership again lets the others run for election first.
 
 One layer of the node, on top of replication.py. No guarantee depends on it.
 """
@@ -40,7 +42,9 @@ class _Report(NamedTuple):
 
     probe: Probe
     at: float
-    counts: Counter[Wait]  # this node's sample counts when the voter's current process sent its first probe
+    # How many samples this node had taken when the voter sent its first probe since starting. Only later samples can qualify
+    # the voter as a successor.
+    counts: Counter[Wait]
 
 
 @dataclass(slots=True)
@@ -86,7 +90,11 @@ class Resignation(Replication):
             self.send(voter, probe)
 
     def is_unfit(self, name: str) -> bool:
-        """Whether this voter is silent, or so much more strained than this node that it might hand the leadership back."""
+        """Whether the voter `name` is a poor choice as leader.
+
+        That is the case if it has sent no recent probe, or if its strain is so much higher than this node's that it might
+        transfer the leadership back.
+        """
         strain = self._strains().get(name)
         return strain is None or strain > max(TOLERATED, self.fitness.waits.suspected() * MARGIN // 2)
 
@@ -168,7 +176,8 @@ class Resignation(Replication):
         super()._become_leader()
 
     def _defers_election(self) -> bool:
-        # A strained node defers for only one election timeout, because no other node's log may be recent enough to win.
+        # A strained node defers for only one election timeout, because it may be the only node whose log is recent enough to
+        # win.
         is_early = self.alone_s() <= self.timing.election_max_s + self.timing.heartbeat_s
         return super()._defers_election() or (is_early and bool(fitter(self._strain(), self._strains(), self.members.quorum)))
 

@@ -75,9 +75,9 @@ class Append:
 class AppendReply:
     """The reply to an Append.
 
-    If `success` is set, the follower's log is durable and matches the leader's up to `match`. Otherwise the leader should retry
-    with the entries after `match`. `round` is the highest round received from the leader of `term`. `digest` is the chain
-    digest of the follower's state at index `point`; there is none if `point` is 0.
+    If `success` is set, the follower's log is durable and matches the leader's up to `match`. Otherwise `match` is a hint: the
+    leader should retry with the entries after it. `round` is the highest `Append.round` received in `term`. `point` is the
+    follower's applied index, and `digest` is the chain digest of its state at that index. If `point` is 0, there is no digest.
     """
 
     term: int
@@ -160,7 +160,7 @@ class DivergenceNotice:
 
 @dataclass(frozen=True, slots=True)
 class StateReport:
-    """The digest of the sender's whole state at the marker `index`."""
+    """The digest of the sender's whole state at `index`, where a MARKER entry has asked all nodes to compute one."""
 
     term: int
     index: int
@@ -169,7 +169,10 @@ class StateReport:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Reports a voter's `strain` (fitness.py) to another voter, and measures the round trip. Its term has no effect."""
+    """Tells another voter how slow the sender is (`strain`, see fitness.py), and measures the round trip.
+
+    Unlike in other messages, a higher `term` does not change the receiver's term.
+    """
 
     term: int
     id: int

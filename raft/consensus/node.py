@@ -1,16 +1,17 @@
 """One node of a cluster: its complete interface, on top of elections.py, replication.py and handover.py.
 
 Inputs are `receive`, `connected`, `disconnected`, `propose`, `change`, `read`, `transfer`, `applied`, `trim`, the state image
-calls, and `tick`. After any number of them the owner calls `flush` once: it sends, makes the log durable with one write,
-answers, commits and hands entries over. All on one thread. Output goes through `send`, NodeEvents and ImagePort. The node
-uses only the clock and the random numbers that it was given, so that a simulator can control time, network and disk.
+calls, and `tick`. After any number of inputs, the node's *owner*, the replicator, calls `flush` once. That sends messages,
+makes the log durable with one write, sends replies, commits, and *hands over* committed entries to the state machine. All this
+happens on one thread. Output goes through `send`, NodeEvents and ImagePort. The node uses only the clock and the random numbers
+that it was given, so that a simulator can control time, network and disk.
 
-A token stands for one request and comes back exactly once, in one of NodeEvents' methods. After `events.halted` nothing is
-answered any more: the owner fails all open requests.
+A *token* is an opaque object that the owner passes with a request. It comes back exactly once, in one of NodeEvents' methods.
+After `events.halted` no more tokens come back, and the owner must fail all open requests.
 
 State image files are created and installed elsewhere (ImagePort); the node only offers and pulls them. The messages of an image
-transfer never move the commit index. Only a state that a leader has offered can be installed, and the log then continues after
-it.
+transfer never move the commit index. Only an image that a leader has offered can be installed, and the log then continues after
+the image's index.
 """
 
 from __future__ import annotations
@@ -121,8 +122,10 @@ class RaftNode(Resignation):
         self._pull_offset = 0  # offset of the last requested piece
         self._installing = False
         self._membership_was_committed = True
-        self._offer_at: dict[str, float] = {}  # earliest time of the next offer: limits retries of a failing state image
-        self._settling: tuple[ImageMeta, Membership, bytes] | None = None  # installed, but not yet recorded in the log
+        # By follower: the earliest time of the next image offer. This limits the retries if a state image keeps failing.
+        self._offer_at: dict[str, float] = {}
+        # A state image that has replaced the state, while the log has not been reset to match it yet.
+        self._settling: tuple[ImageMeta, Membership, bytes] | None = None
         self._applied_index = applied_index
         self._ticked_at = clock()
         self._handed_bytes: dict[int, int] = {}
@@ -160,8 +163,8 @@ class RaftNode(Resignation):
     def change(self, change: Callable[[Membership], Membership], token: object, *, force: bool = False) -> None:
         """Apply a change function from membership.py. The token comes back in the event `changed` or `rejected`.
 
-        Unless it is forced, a change of the voters is logged only when their new majority has answered a new round of
-        heartbeats. Older answers do not count: a node may have failed since.
+        Unless `force` is set, a change of the voters is logged only when a majority of the new voters has answered a new round
+        of heartbeats. Older answers do not count, because a node may have failed since.
         """
         if (refusal := self._refusal()) is not None:
             self.events.rejected(token, refusal)
@@ -179,13 +182,17 @@ class RaftNode(Resignation):
         round_ = 0  # a change of learners cannot break the quorum, so earlier replies are enough
         if after.voters != self.members.voters:
             self._begin_round()
-            self.batching.hurry()  # the new majority may need followers that the present one does not
+            # Send the round to all followers, because the new majority may need some that batching delays.
+            self.batching.hurry()
             round_ = self.round
         self._unconfirmed = _Change(after, token, round_)
         self._confirm_change()
 
     def _confirm_change(self) -> None:
-        """Log the waiting change if its majority has answered. Refuse it if too many voters are disconnected or silent."""
+        """Log the pending membership change if a majority of the new voters has answered.
+
+        Refuse the change if too many of them are disconnected or silent.
+        """
         if self._unconfirmed is None:
             return
         after, token, round_ = self._unconfirmed
@@ -222,7 +229,7 @@ class RaftNode(Resignation):
         if self.stopped is not None:
             self.events.rejected(token, self.stopped)
         elif self.role == LEADER:
-            # This node may have been deposed without knowing it, so the read has to wait for a round that starts after now.
+            # This node may have been deposed without knowing it, so the read has to wait for a new round of heartbeats.
             self._reads.waiting.append(token)
         elif self.leader is not None and self.is_connected(self.leader):
             self._last_read_id += 1
@@ -269,7 +276,8 @@ class RaftNode(Resignation):
     def _trim_limit(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
         """Return the index up to which this follower allows the log to be trimmed.
 
-        Stops retaining entries for a follower that has stalled, or if the log is too large. It could otherwise fill the disk.
+        Stops retaining entries if the follower has stalled or the log is too large, because the log could otherwise fill the
+        disk.
         """
         catch_up = peer.catch_up
         size = self.raft_log.size_bytes
@@ -312,7 +320,8 @@ class RaftNode(Resignation):
         gap, self._ticked_at = now - self._ticked_at, now
         if 0 <= gap <= 3 * self.timing.heartbeat_s:
             return
-        # The silence was this node's own. Without this, a leader would fail CheckQuorum with unread replies in its sockets.
+        # The peers seem silent only because this node was paused. Without this reset, a leader would fail CheckQuorum while
+        # their replies wait unread in its sockets.
         for peer in self.peers.values():
             peer.last_contact_at = now
             peer.sent_at = min(peer.sent_at, now)
@@ -382,8 +391,8 @@ class RaftNode(Resignation):
             self._count_acks()  # again, because the sync has advanced this node's own durable index
             self._expect_quorum()
             self._settle_change()
-        # Report the role before the entries. The owner must know that it leads when it applies its no-op, or it never starts
-        # serving.
+        # Report the role before handing over entries. If the owner applied this term's no-op before it knew that this node
+        # leads, it would never start serving.
         self._report_role()
         self._report_committed_membership()
         if self.handed_index < self.commit_index:
@@ -415,7 +424,7 @@ class RaftNode(Resignation):
             self._confirm_reads()
 
     def _guard(self, step: Callable[[*Ts], object], *arguments: *Ts) -> None:
-        """Run a step. If the disk refuses a write, only this step is undone; any unexplained error stops the node."""
+        """Run `step`, unless the node has stopped. A full disk only aborts the step, while other errors stop the node."""
         if self.stopped is not None:
             return
         try:
@@ -482,9 +491,9 @@ class RaftNode(Resignation):
 
     def _require_settled(self) -> None:
         """Refuse a change until an entry of this term and the previous change are committed (thesis 4.1 and its erratum)."""
-        # Memberships that are two changes apart can have disjoint majorities, which could elect two leaders (hazard E1). A
-        # deposed leader may also hold an uncommitted change that this node has never seen. Once this term's no-op is committed,
-        # the deposed leader's log is too old to win an election, even under that membership.
+        # Memberships that are two changes apart can have disjoint majorities, which could elect two leaders (hazard E1 in
+        # docs/internals/raft.md). A deposed leader may also hold an uncommitted change that this node has never seen. Once this
+        # term's no-op is committed, the deposed leader's log is too old to win an election, even under that membership.
         if self._unconfirmed is not None or self.commit_index < max(self.noop_index, self.members.index):
             raise Refused(EAGAIN, "another change of the membership is not committed yet; try again")
 
@@ -495,7 +504,8 @@ class RaftNode(Resignation):
             lag = self.raft_log.last_index - (peer.match if peer else 0)
             if lag > self.flow.promote_lag:
                 raise Refused(EBUSY, f"node {name!r} lacks {lag} entries; wait until it has caught up")
-            if peer is not None and peer.match < self.raft_log.base_index:  # however short the log is, the state may be large
+            # A small lag is not enough if the learner still needs a state image, because the image may be large.
+            if peer is not None and peer.match < self.raft_log.base_index:
                 raise Refused(EBUSY, f"node {name!r} has not installed its state image yet; wait until it has caught up")
 
     def _settle_change(self) -> None:
@@ -503,8 +513,8 @@ class RaftNode(Resignation):
         if self._change_token is not None and self.commit_index >= self._change_token[0]:
             token, self._change_token = self._change_token[1], None
             self.events.changed(token, self.members)
-        # A leader that removes itself keeps leading until the change is committed (thesis 4.2.2). It then prompts a successor,
-        # so that the cluster need not wait for an election timeout.
+        # A leader that removes itself keeps leading until the change is committed (thesis 4.2.2). It then tells a successor to
+        # start an election, so that the cluster need not wait for an election timeout.
         if self.name not in self.members and self.commit_index >= self.members.index:
             successor = self._best_voter(self._other_voters())
             if successor:
@@ -643,7 +653,7 @@ class RaftNode(Resignation):
             self._stop(_state_wrong(message.index))
 
     def report_state(self, index: int, digest: bytes) -> None:
-        """Report the digest of this node's whole state at the marker `index`."""
+        """Report the digest of this node's whole state, as computed for the MARKER entry at `index` (state_reports.py)."""
         if self.role == LEADER:
             self._judge_states(self.name, index, digest)
         elif self.leader is not None and self.stopped is None:
@@ -676,7 +686,8 @@ class RaftNode(Resignation):
                     "a state image for %s became outdated; creating another one. Check that node's disk and network", name
                 )
                 peer.given_up = False
-            # Retain the log from now on, or it could be trimmed past the new image before that is even finished.
+            # Retain the log from now on. Otherwise it could be trimmed past the new image's index while the image is still
+            # being created.
             if peer.catch_up is None or not peer.catch_up.is_waiting:
                 peer.catch_up = CatchUp(self.raft_log.base_index, peer.last_contact_at, is_waiting=True)
             self._images.start_creating()
@@ -698,8 +709,8 @@ class RaftNode(Resignation):
         if newest is None or (newest.index, newest.term) != (message.index, message.index_term):
             self.send(sender, ImagePiece(self.term, message.index, message.index_term, message.offset, b""))
             return
-        # A pull at the end of the file reports that the follower has reached the image's index. Its earlier digests describe
-        # the replaced state, and must not be held against the new one.
+        # A pull at the end of the file reports that the follower has reached the image's index. Forget the follower's earlier
+        # digests. They describe the replaced state, so a mismatch among them must not stop the follower.
         if message.offset >= newest.size:
             self.agreement.forget(sender)
             peer.acknowledged(newest.index)
@@ -784,8 +795,8 @@ class RaftNode(Resignation):
             return
         image, membership, digest = self._settling
         if self.raft_log.dirty:
-            # Sync first. `reset` keeps the entries after the image only if the log durably matches it, and they are about to be
-            # acknowledged.
+            # Sync first. The entries after the image's index are about to be acknowledged, and `reset` keeps them only if the
+            # log durably contains the image's last entry.
             self._synced(self.sync())
         self.raft_log.reset(image.index, image.term, membership)
         self._settling = None

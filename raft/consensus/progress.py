@@ -1,4 +1,4 @@
-"""A leader's knowledge of one follower's log, and its flow control. Lives for one leadership.
+"""A leader's knowledge of one follower's log, and the flow control for that follower. Each new leadership starts afresh.
 
     probe         the match index is unknown, so one message is sent at a time
     replicate     the match index is known, so entries are pipelined, up to the limits in Flow
@@ -8,8 +8,8 @@ Invariants: `match < next`, and `match` only grows, because a follower keeps wha
 5.3).
 
 A lost message is detected when the follower rejects a later one. The leader then backs up, but never below `match`. After a
-reconnect, the leader probes at the end of its own log, because `match` may still be 0 in this term, and the reply reveals the
-follower's position. So nothing is sent twice, and a short disconnection does not cause a state image.
+reconnect, the leader probes at the end of its own log, and the reply reveals the follower's position. Restarting from `match`,
+which may still be 0 in this term, would resend entries, and could cause a state image after a short disconnection.
 """
 
 from __future__ import annotations
@@ -49,21 +49,23 @@ class Progress:
 
     def __init__(self, next_index: int, now: float) -> None:
         self.match = 0
-        self.applied = 0  # the applied index that it last reported; 0 if unknown
+        self.applied = 0  # the applied index that the follower last reported; 0 if unknown
         self.next = next_index
         self.probing = True
-        self.round = 0  # the newest confirmation round that it answered
-        self.round_sent = 0  # the newest confirmation round sent to it
+        self.round = 0  # the newest heartbeat round for reads (reads.py) that the follower has answered
+        self.round_sent = 0  # the newest such round that was sent to the follower
         self.last_contact_at = now
         self.sent_at = NEVER
         self.commit_sent = 0
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of unanswered messages with entries
         self.inflight_bytes = 0
-        self.offered: tuple[int, float] | None = None  # the state image offered to it, and when it last requested a piece
-        self.catch_up: CatchUp | None = None  # from the start of its state image until it has caught up
+        # The index of the state image that was offered to the follower, and the time of the offer or of the last request for a
+        # piece.
+        self.offered: tuple[int, float] | None = None
+        self.catch_up: CatchUp | None = None  # set from when the follower needs a state image until it has caught up
         self.given_up = False  # the leader stopped retaining the log before the follower had caught up
         self.probed = 0  # the first entry of the unanswered probe, 0 = none was sent
-        self.held_until = NEVER  # no entries are sent before this time, because its disk was full
+        self.held_until = NEVER  # no entries are sent before this time, because the follower's disk was full
 
     def has_applied(self, index: int) -> bool:
         """Whether the follower has applied entry `index`. Also true if its applied index is unknown."""
@@ -90,7 +92,8 @@ class Progress:
 
     def acknowledged(self, match: int) -> None:
         """Record that the logs are equal up to `match`."""
-        # Replies can be late or duplicated. Moving `match` or `next` back would resend entries that are in flight (hazard E3).
+        # Replies can be late or duplicated. Moving `match` or `next` back would resend entries that are in flight (hazard E3 in
+        # docs/internals/raft.md).
         if match > self.match:
             self.match = match
         if self.next <= self.match:

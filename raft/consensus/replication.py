@@ -8,9 +8,10 @@ Rules:
 - The leader sends entries before it syncs them, so that its disk and the followers work in parallel. It counts itself only up
   to its own last sync.
 - Only entries of the leader's own term are committed by counting replicas (figure 8). Earlier entries are committed with them.
-- The commit index moves only by messages that were checked against the log, never by a state image or from disk.
-- When the leader's own log cannot store entries that it has already sent (a full disk), their indexes must not be used again in
-  this term: the leader steps down.
+- A follower takes the leader's commit index only from an Append that matches its log, never from the messages of an image
+  transfer. The commit index is not read from disk either.
+- If a full disk keeps the leader from storing entries that it has already sent, the leader steps down, because it must not
+  reuse their indexes in this term.
 
 One layer of the node, on top of elections.py. node.py adds the external interface.
 """
@@ -49,13 +50,14 @@ class Replication(Elections):
     ) -> None:
         self.flow = flow
         self.peers: dict[str, Progress] = {}  # leader: all other nodes
-        self.batching = Batching(timing, flow)  # leader
+        self.batching = Batching(timing, flow)  # leader: decides which followers get entries at once
         self.noop_index = 0  # leader: the first entry of its term
-        self.round = 0  # leader: the newest confirmation round
+        self.round = 0  # leader: the newest round of heartbeats that confirms reads (reads.py)
         self._confirmed_round = 0  # leader: the newest round that a majority has answered
         self._received_round = (0, 0)  # follower: a term, and the newest round received in it
-        self._leader_commit = 0  # follower: the leader's commit index, as far as it was checked against this log
-        self._tokens: dict[int, object] = {}  # leader: the tokens of pending proposals, by index
+        self._leader_commit = 0  # follower: the leader's commit index, capped at the last entry known to match
+        # leader: the tokens that identify pending proposals to their callers, by index.
+        self._tokens: dict[int, object] = {}
         self._reply: AppendReply | None = None  # follower: sent after the sync
         self._reported_membership = raft_log.membership
         super().__init__(name, raft_log, send, clock, rng, timing, events, applied_index)
@@ -92,8 +94,8 @@ class Replication(Elections):
 
     def _leadership_lost(self) -> None:
         """Fail all pending proposals with OutcomeUnknown."""
-        # The next leader may commit these entries or replace them (hazard E13). A token that stayed here could be answered a
-        # second time, with the result of a different entry at the same index.
+        # The next leader may commit these entries or replace them (hazard E13 in docs/internals/raft.md). A token that stayed
+        # here could be answered a second time, with the result of a different entry at the same index.
         tokens, self._tokens = self._tokens, {}
         self.peers = {}
         self.noop_index = 0
@@ -137,8 +139,8 @@ class Replication(Elections):
             connected_voters = [name for name in self._other_voters() if self.is_connected(name)]
             batching.choose(connected_voters, self.members.quorum - self.is_voter)
         for name, peer in self.peers.items():
-            # A follower that the quorum needs gets every new entry. The others only have to be up to date with the last closed
-            # batch, which saves the leader a message and a reply per entry.
+            # A *prompt* follower, which the quorum needs, gets every new entry at once. The others only have to be up to date
+            # with the last closed batch, which saves the leader a message and a reply per entry (batching.py).
             index, round_ = (last, self.round) if name in batching.prompt else (batching.last, batching.round)
             if peer.next > index and peer.round_sent >= round_ and now - peer.sent_at < heartbeat_s:
                 continue
@@ -150,7 +152,8 @@ class Replication(Elections):
                         break
             else:
                 self._offer_image(name, peer, now)
-            # Entries carry the round and count as a heartbeat, so this sends only to a peer that got none.
+            # An Append with entries also carries the round and counts as a heartbeat, so only a peer that got no entries needs
+            # a separate heartbeat.
             if now - peer.sent_at >= heartbeat_s or peer.round_sent < self.round:
                 self._send_heartbeat(name, peer, now)
 
@@ -199,8 +202,8 @@ class Replication(Elections):
         if message.term > self.term:
             self._follow(message.term, sender)
         self._note_leader_contact(sender)
-        # Only the newest reply of a flush is sent, so it must name the highest round of this term, not that of the last
-        # message.
+        # Each flush sends only the newest reply. That reply must carry the highest round received in this term, which need not
+        # be the round of the last message.
         term, newest = self._received_round
         self._received_round = (self.term, max(newest, message.round) if term == self.term else message.round)
         match = self._append_from_leader(message)
@@ -242,8 +245,8 @@ class Replication(Elections):
             try:
                 raft_log.append(new_entries)
             except Refused:
-                # The log cannot accept the entries now, so acknowledge only those before them. The leader's next message will
-                # be rejected, which makes it resend them.
+                # The log cannot accept the new entries now, so acknowledge only the earlier ones. This node will reject the
+                # next Append, which makes the leader resend the new entries.
                 return new_entries[0].index - 1
             if raft_log.membership is not self._reported_membership:
                 self._refresh_membership()
@@ -307,7 +310,8 @@ class Replication(Elections):
             if sender not in self.batching.prompt and sender in self.members.voters:
                 self.batching.overtake(sender, self.peers)
         elif message.match < peer.next - 1:
-            # Only a hint below the current position calls for backing up. Any other rejection is stale.
+            # In a rejection, `match` is the follower's hint where to retry. Back up only if the hint is below the current
+            # position. Any other rejection is stale.
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
         if peer.catch_up is not None:
             peer.catch_up.answered(peer.match, peer.last_contact_at)
@@ -361,8 +365,8 @@ class Replication(Elections):
                 self.events.rejected(self._tokens.pop(index), refusal)
         elif self.role != FOLLOWER or self._pre_vote_term:
             # A leader may have sent the dropped entries. If it reused their indexes, two different entries would have the same
-            # index and term. A candidate has advertised a log that it no longer has, so its votes are invalid. Both must step
-            # down.
+            # index and term. A candidate has advertised a log that it no longer has, so the votes for it are invalid. In either
+            # case this node must become a follower.
             self._follow(self.term, None)
         # Turn an acknowledgement of dropped entries into a rejection, or the leader would count a copy that does not exist.
         if self._reply is not None and self._reply.match > last:

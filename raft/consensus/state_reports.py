@@ -1,7 +1,9 @@
-"""Compares the digests of the whole state that nodes report at markers, and finds nodes that differ from a majority. Pure.
+"""Compares the nodes' digests of their whole state, and finds nodes that differ from a majority. Does no I/O.
 
 The chain digest (agreement.py) detects a node that has *computed* a different result, but not a value that was corrupted on
-disk. So from time to time every node digests its whole state at a marker in the log, and reports the result. Rules:
+disk. So from time to time the leader logs a *marker* entry. At the marker, every node computes a digest of its whole state, and
+reports it. Rules:
+
 - Reports for the same index are compared. A digest is taken as correct if a strict majority of all voters has reported it.
 - Only the newest markers are kept, and only reports of members, so memory is bounded whatever peers send.
 """
@@ -29,7 +31,7 @@ class StateReports:
         return dict(self._marks.get(index, {}))
 
     def forget(self, name: str) -> None:
-        """Drop the node's reports: its disk was replaced."""
+        """Drop a node's reports, after its disk was replaced."""
         for reports in self._marks.values():
             reports.pop(name, None)
 

@@ -46,7 +46,7 @@ class Timing:
     read_s: float = 2.0
     #: How long entries are held back from followers that the quorum does not need (batching.py).
     batch_s: float = 0.025
-    #: If the prompt followers have not replied within this time, the batch is sent to all followers.
+    #: If the followers that the quorum needs have not replied within this time, the batch is sent to all followers.
     late_s: float = 0.004
     #: The log is no longer kept for a follower that makes no progress for this long (catch_up.py).
     stalled_s: float = 60.0
@@ -72,5 +72,6 @@ class Flow:
     #: applied them.
     transfer_lag: int = 16
     image_piece_bytes: int = 1 << 20
-    #: The most log that is retained for followers that are catching up (catch_up.py), unless their state image is even larger.
+    #: The maximum size of the log while it is retained for a follower that is catching up (catch_up.py). If the state image is
+    #: larger than this, the image's size is the limit.
     catch_up_bytes: int = 16 << 30

@@ -62,7 +62,10 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
     """A SyncObj with our send function and our log. Single-threaded, with no clock, socket, file or RNG of its own."""
 
     def __init__(self, name: str, raft_log: RaftLog, send: Callable[[str, Message], bool], commit_index: int) -> None:
-        """`commit_index` is the last index that the state machine has applied, which is therefore known to be committed."""
+        """Initialize SyncObj with the term and the vote from the log.
+
+        `commit_index` is the last index that the state machine has applied, which is therefore known to be committed.
+        """
         self.name = name  # set first, because upstream's constructor reads every attribute, including properties
         self.raft_log = raft_log
         #: Sends a message, and returns False if it was certainly dropped.
@@ -71,7 +74,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         self.leader: str | None = None
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, commandsQueueSize=1)
         super().__init__(Node(name), [], conf, transport=CallbackTransport(send))
-        self._poller = None  # frees its descriptor: nothing is polled here
+        self._poller = None  # nothing is polled here, so free the poller's descriptor
         self._SyncObj__raftCurrentTerm = raft_log.term
         self._SyncObj__votedForNodeId = raft_log.voted_for or None
         self._SyncObj__raftCommitIndex = commit_index
@@ -86,8 +89,8 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
     term: int = _field("_SyncObj__raftCurrentTerm")
     #: The last entry known to be durable on a quorum. It only grows, and no entry up to it is ever replaced.
     commit_index: int = _field("_SyncObj__raftCommitIndex")
-    #: The last entry handed over for applying (upstream's lastApplied). It only grows.
-    #: Invariant: applied index <= handed_index <= commit_index. An entry is durable here before it is handed over.
+    #: The last entry that was passed to the state machine (upstream's lastApplied). It only grows. Invariant: applied index <=
+    #: handed_index <= commit_index. An entry is passed on only once it is durable on this node.
     handed_index: int = _field("_SyncObj__raftLastApplied")
 
     def set_role(self, role: int) -> None:

@@ -8,7 +8,8 @@ Rules:
 - Every part is verified before it is used: the header as a whole, each chunk when it is returned, and at the end the whole
   file. A state image is valid only after it was read to the end, so an installation reads to the end first. Any flipped bit and
   any missing, duplicate or moved piece is detected.
-- A file gets its name when it is complete and durable. While it is written it is called `.new`, while it is received `.part`.
+- A file gets its final name only when it is complete and durable. Its suffix is `.new` while it is being written, and `.part`
+  while it is being received.
 - The checksum in the trailer identifies the file: two images of the same state made at different times have different ones.
 - Writes are synced as they go (disk.py), a MiB at a time, so the log's syncs never wait for a large image to reach the disk.
 
@@ -78,7 +79,7 @@ class ImageCancelled(ReplicationError):
 
 @dataclass(frozen=True, slots=True)
 class ImageHeader:
-    """Describes the state. `membership` is the one in force at `index`, `digest` the state machine's."""
+    """Describes the state in an image. `membership` and the chain digest `digest` are those at `index`."""
 
     cluster_id: str
     index: int

@@ -229,8 +229,8 @@ class ImageTransfer:
         old, self._newest = self._newest, newest
         if old is not None and (newest is None or old[1] != newest[1]):
             with contextlib.suppress(OSError):
-                # Freeing a large file takes seconds. Holding it open moves that work from the unlink to the close, which runs
-                # in a thread.
+                # Freeing a large file's blocks takes seconds, which would block the event loop. Holding the file open moves
+                # that work from the unlink to the close, which runs in a thread.
                 fd = self._disk.open(old[1])
                 try:
                     self._disk.remove(old[1])
@@ -238,7 +238,10 @@ class ImageTransfer:
                     asyncio.get_running_loop().run_in_executor(None, self._disk.close, fd)
 
     async def _check_newest(self, meta: ImageMeta, path: str) -> None:
-        """Verify an image after it has been sent, and remove it if it is damaged. Otherwise every retry would fail too."""
+        """Verify an image after it has been sent, and remove it if it is damaged.
+
+        Otherwise the follower would be sent the same damaged file on every retry.
+        """
         try:
             await asyncio.to_thread(_check_file, self._disk, path, meta.checksum)
         except (OSError, ImageDamaged) as error:

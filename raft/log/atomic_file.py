@@ -13,7 +13,8 @@ def replace(disk: Disk, directory: str, name: str, data: bytes) -> None:
     """Replace the content; durable on return. After OSError either content may survive."""
     path = os.path.join(directory, name)
     draft = path + DRAFT_SUFFIX
-    # `open` does not truncate, so a longer draft from an earlier crash would leave its end in the new file.
+    # Remove any draft that an earlier crash has left. `open` does not truncate, so the tail of a longer draft would stay in the
+    # new file.
     if name + DRAFT_SUFFIX in disk.list(directory):
         disk.remove(draft)
     fd = disk.open(draft, create=True)

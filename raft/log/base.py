@@ -41,7 +41,10 @@ _NO_MEMBERS = Membership()
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """A state image that is to replace the state: taken after entry `index` of `term`, with `membership` in force there."""
+    """A state image that is about to replace the state.
+
+    `index` and `term` identify the image's last entry, and `membership` is the membership in effect at that entry.
+    """
 
     index: int
     term: int
@@ -67,7 +70,8 @@ class BaseFile:
         self.value = LogBase()
         if data is not None:
             self.value = _decode(data, os.path.join(directory, FILE_NAME))
-            # The file just read may be only in the page cache. Make it durable before entries are trimmed in reliance on it.
+            # The file just read may be only in the page cache. Make it durable now, because `RaftLog.trim` assumes that this
+            # membership is on disk when it removes the entry that set it.
             reserve.make_durable(FILE_NAME, data)
 
     def save(self, value: LogBase) -> None:

@@ -65,8 +65,8 @@ class Disk(Protocol):
 class RealDisk:
     """The operating system's files.
 
-    `write_durable` is one system call, pwritev2 with RWF_DSYNC, where the kernel supports it. On space that was written before,
-    it changes no metadata and costs about two thirds of an append with fdatasync.
+    Where the kernel supports it, `write_durable` is a single system call: pwritev2 with RWF_DSYNC. Overwriting previously
+    written space changes no metadata, and costs about two thirds as much as an append with fdatasync.
     """
 
     def __init__(self) -> None:

@@ -3,8 +3,8 @@
 A small checksummed file, replaced atomically by every `save`. If it cannot be read, the node does not start: a forgotten vote
 can be cast twice, so there is no safe default.
 
-Two copies written in place would be faster (no rename), but a failed sync before a power loss can lose both, because reading
-them does not tell which one is on the disk.
+Updating two copies in place would be faster, because it needs no rename. But after a failed sync, reading the copies does not
+show which of them is really on the disk, so a later power loss could destroy both.
 """
 
 from __future__ import annotations

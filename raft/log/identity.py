@@ -29,7 +29,7 @@ class NodeIdentity:
 
     @property
     def owner(self) -> bytes:
-        """The node id as the 16 bytes that mark its files."""
+        """The node ID as 16 bytes, as it is stored in the header of each log segment."""
         return uuid.UUID(self.node_id).bytes
 
 

@@ -1,10 +1,9 @@
-"""Checks whether a directory's files match (state, log, base file, term and vote), and finds the repair for an interrupted
-step.
+"""Checks at startup that a node's state, log, base file (base.py) and hard state are consistent, and plans any repair.
 
-A power loss leaves one of a few combinations; `match` returns what completes or undoes the interrupted step. Any other
-combination means that a disk lost acknowledged writes, or that files of different copies were mixed. A node that continued from
-there could vote twice, or help to commit entries that contradict what it had acknowledged. So it is refused, and nothing on the
-disk is changed.
+A power loss can leave the files in only a few combinations. For these, `match` returns the steps that complete or undo the
+interrupted operation. Any other combination means that a disk lost acknowledged writes, or that files of different copies were
+mixed. A node that ran on such files could vote twice, or help to commit entries that contradict what it had acknowledged. So
+the node refuses to start, and nothing on the disk is changed.
 
 Pure. raft_log.py performs the steps.
 """
@@ -30,7 +29,7 @@ class FileSummary:
     last_term: int  # the last entry's term; if the log is empty, that of the entry before `first`
     hard_state: HardState
     base: LogBase | None
-    pending_term: int | None = None  # the log's term at the index of base.pending, None when unknown
+    pending_term: int | None = None  # the log's term at the index of the image that was being installed; None if unknown
 
 
 @dataclass(frozen=True, slots=True)

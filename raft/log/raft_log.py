@@ -6,11 +6,12 @@ Built on the write-ahead log (wal.py), the hard state (hard_state.py) and the ba
 - The term never decreases, and a vote within a term never changes.
 - The newest membership in the log is in force, committed or not (Raft thesis, section 4.1); truncating the log restores the
   previous one. A membership is saved in the base file before the entry that set it is trimmed.
-- No commit index is ever stored: a node learns it from a leader, or by leading (hazard E9).
+- The commit index is never stored. A node learns it from the leader, or by committing an entry as the leader (hazard E9 in
+  docs/internals/raft.md).
 - Entries that the state holds durably may be trimmed, but the last `retain_bytes` stay, so that a follower that was away for a
   while needs no state image.
 
-Not here: which entries to accept or to truncate (replication.py), which files match at a start (matching.py).
+replication.py decides which entries to accept or truncate, and matching.py checks at startup that the files are consistent.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Membership
 
 WAL_NAME = "wal"
-#: Even a full disk retains this much log, because some follower is always a little behind, and there would be no space to
-#: create a state image for it.
+#: This much log is retained even on a full disk. Some follower is always a little behind, and would otherwise need a state
+#: image, for which there is no space.
 _RETAIN_BYTES_MIN = 1 << 20
 
 log = get_logger(__name__)
@@ -91,7 +92,9 @@ class RaftLog:
         state_index: int,
         housekeeper: Housekeeper | None = None,
     ) -> RaftLog:
-        """Lock, recover, and complete a step that a crash interrupted. The state durably holds all entries up to `state_index`.
+        """Lock the directory, recover the log, and complete any step that a crash has interrupted.
+
+        `state_index` is the last entry that the state holds durably.
 
         Raises LogCorrupt when the files do not match, Stopped or Refused when a repair fails, and OSError (EBUSY when another
         process has the directory).
@@ -113,8 +116,8 @@ class RaftLog:
             raise LogCorrupt(f"{path}: identity.json is not that of node {identity.node_id}; it changed during the start")
         reserve = Reserve(disk, path)
         self._base = BaseFile(disk, path, reserve)
-        # The base file is created after the hard state. So if it exists, a missing hard state was lost, and starting with an
-        # empty one could make this node vote twice (hazard E8).
+        # The base file is created after the hard state. So if the base file exists and the hard state does not, the hard state
+        # was lost. Starting with an empty one could make this node vote twice (hazard E8).
         self._hard_state = HardStateFile(disk, path, must_exist=self._base.exists, reserve=reserve)
         self._wal = wal = Wal.open(
             os.path.join(path, WAL_NAME), self._options.wal, disk=disk, owner=identity.owner, housekeeper=housekeeper
@@ -299,8 +302,8 @@ class RaftLog:
     def truncate_after(self, index: int) -> None:
         """Atomically and durably remove all entries after `index`, because they conflict with the leader's.
 
-        Raises Refused, Stopped. Raises ValueError if this would remove the base or the membership in the base file, both of
-        which are known to be committed.
+        Raises Refused, Stopped. Raises ValueError if `index` is below `base_index` or below the index of the membership in the
+        base file, because those entries are known to be committed.
         """
         if not max(self.base_index, self._memberships[0].index) <= index <= self._last:
             raise ValueError(f"cannot cut after {index}: the log has {self.first_index} to {self._last}")
@@ -309,8 +312,11 @@ class RaftLog:
             self._truncate_in_memory(index)
 
     def trim(self, index: int, free_bytes: float = math.inf) -> None:
-        """Remove entries older than the retained tail. The state durably holds everything up to `index`, which is committed.
-        A nearly full disk retains a shorter tail. O(number of segments). Raises Stopped."""
+        """Remove old entries up to at most `index`, but keep the newest `retain_bytes` of the log.
+
+        The state must durably hold all entries up to `index`. On a nearly full disk, less log is kept. O(number of segments).
+        Raises Stopped.
+        """
         retain_bytes = self._options.retain_bytes
         if self._wal.space_low:
             retain_bytes = int(min(retain_bytes, max(free_bytes / 16, _RETAIN_BYTES_MIN)))
@@ -378,7 +384,8 @@ class RaftLog:
             self._tail.clear(index + 1)
             self._last = index
         later = [logged for logged in self._memberships if logged.index > index] if agrees else []
-        # Clear the pending installation last. If the node crashes before this point, recovery needs it to finish the reset.
+        # Clear the record of the pending installation last. If the node crashes before this point, recovery needs that record
+        # to finish the reset.
         self._base.save(LogBase(membership))
         self._memberships = [membership, *later]
         self._assert_invariants()

@@ -1,12 +1,12 @@
 """The byte format of a log record, without I/O. docs/internals/wal.md shows the layout.
 
 A record is a 32-byte header, the payload, and zeros up to a multiple of 8. Rules:
-- `tag` belongs to the segment (segment.py derives it from the segment's unique fields). It opens every record and seeds its
-  CRC, so old records in a recycled file are never taken for records of this segment.
+- `tag` identifies the segment file (segment.py derives it from the segment's unique fields). It is the first field of every
+  record and seeds the CRC, so old records in a recycled file are never mistaken for records of this segment.
 - The CRC32C covers the rest of the header and the payload; the padding must be zero. So any flipped bit is detected.
-- `position` counts from the last index that was durable when the record was written (1 = the next one after it). It shows which
-  earlier records had been synced, so recovery can tell a torn batch (pages of one unfinished write land in any order) from
-  damage to acknowledged entries.
+- `position` is the record's index minus the last index that was durable when the record was written. So it shows which earlier
+  records had been synced. Recovery needs this to distinguish damage to acknowledged entries from a torn batch, whose pages may
+  have reached the disk in any order.
 - `kind` distinguishes the state machine's entries from the cluster's own. An unknown kind is damage.
 """
 
@@ -26,7 +26,7 @@ POSITION_MAX = (1 << 24) - 1
 DATA: Final = 1  # a command for the state machine
 NOOP: Final = 2  # a new leader's first entry: it commits the entries of earlier terms (Raft, section 5.4.2)
 MEMBERSHIP: Final = 3  # the membership from here on, as written by membership.encode
-MARKER: Final = 4  # a point at which every node digests its state
+MARKER: Final = 4  # makes every node compute a digest of its whole state, for comparison
 KINDS: Final = frozenset((DATA, NOOP, MEMBERSHIP, MARKER))
 
 _KIND_SHIFT = 24  # the kind is the high byte of the word that also holds the position
@@ -81,7 +81,10 @@ def record_size(length: int) -> int:
 
 
 def encode_batch(tag: int, entries: Sequence[LogEntry], durable: int) -> tuple[bytes, list[int]]:
-    """Encode entries that are written together after `durable`; returns the bytes and the offset of each record."""
+    """Encode a batch of entries, and return its bytes and the offset of each record.
+
+    `durable` is the last durable index, which the batch follows.
+    """
     parts: list[bytes] = []
     offsets: list[int] = []
     offset = 0

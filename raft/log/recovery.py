@@ -1,11 +1,11 @@
 """Opens the segment files of a directory as a log, or reports why that is impossible.
 
 Recovery repairs what a power loss or a kill can leave behind; anything else is LogCorrupt:
-- The last write may be torn: any part of it may be missing. It is cut at its first incomplete record, and everything after that
-  is erased so that it can never come back.
-- An incomplete record was acknowledged if something written later shows that it was durable (a later segment, or a record's
-  `position`). Then the log is corrupt.
-- Segments that a newer one replaces, and spare files, are leftovers.
+- The last write may be torn: any part of it may be missing. The log is truncated at the first incomplete record. Later records
+  are erased, so that they can never reappear.
+- An incomplete record is not a torn write if later data proves that the record had been durable. That proof is a later segment,
+  or a later record's `position` (record.py). The log is then corrupt.
+- Segments that a newer segment replaces, and preallocated spare files (spares.py), are not part of the log.
 - Data that recovery reads may be only in the page cache, if the process was killed during a write or a sync failed. So the last
   write is repeated before anything relies on it.
 """
@@ -76,7 +76,7 @@ def _open(disk: Disk, path: str, owner: bytes) -> Segment:
 
 
 def _live(by_sequence: list[Segment]) -> list[Segment]:
-    """Return the segments that no later segment replaces. Their bases strictly increase."""
+    """Return the segments that no later segment replaces. Their first indexes (`header.base`) strictly increase."""
     live: list[Segment] = []
     for segment in by_sequence:
         while live and (segment.header.start or live[-1].header.base >= segment.header.base):
@@ -86,7 +86,10 @@ def _live(by_sequence: list[Segment]) -> list[Segment]:
 
 
 def _recover_sealed(disk: Disk, segment: Segment, successor: Segment) -> None:
-    """Check that all records before the successor's base are intact: they were durable when the successor was made."""
+    """Check that a segment has intact records up to its successor's first index. Raises LogCorrupt otherwise.
+
+    All these records were durable when the successor was created, so none can be missing because of a torn write.
+    """
     stop = successor.header.base
     segment.scan(disk, stop)
     if segment.index_last == stop - 1:
@@ -113,8 +116,8 @@ def _recover_last(disk: Disk, segment: Segment) -> None:
                 _damage_message(segment, f"entry {header.index} at offset {offset} was written after it was durable")
             )
         erase_to = max(erase_to, offset + header.size)
-    # Erase those records. Otherwise new entries could fill the gap, and the next recovery would accept the stale records as
-    # their successors.
+    # Erase the records after the gap. Otherwise new entries could fill the gap, and the next recovery would accept the stale
+    # records as part of the log.
     if erase_to > segment.end:
         disk.write_durable(segment.fd, bytes(erase_to - segment.end), segment.end)
     if last is not None:

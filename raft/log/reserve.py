@@ -50,7 +50,8 @@ class Reserve:
     def make_durable(self, name: str, data: bytes) -> None:
         """Make a file durable. `data` is its content, which was just read and may be only in the page cache.
 
-        The bytes were durable before the file got its name, so on a full disk it is enough to sync the name.
+        The content was synced before the file was renamed into place. So if the disk is too full to rewrite the file, it is
+        enough to sync the directory.
         """
         try:
             self.replace(name, data)

@@ -3,9 +3,9 @@
 A segment is a file of fixed, preallocated size: a 4096-byte header page that is written once, then records with consecutive
 indexes from `base`. The name is `<base>-<sequence>.wal`. Rules:
 - `sequence` grows with every segment ever made in a log, so names and tags are never reused.
-- A segment replaces everything from `base` on in segments with a lower sequence. So truncating a suffix means one new segment,
-  which is durable or absent, never a half-finished rewrite.
-- A segment with `start` set replaces everything: the log begins there.
+- A segment supersedes all entries from its `base` on in segments with a lower sequence. So the end of the log is truncated by
+  creating one new segment. That is atomic, whereas a rewrite could be left half finished.
+- A segment with `start` set supersedes all earlier segments, so the log begins there.
 - When a segment is made, everything before its base is durable.
 
 Not here: which segments make up the log (recovery.py), when a segment is made (wal.py).

@@ -1,10 +1,12 @@
-"""Prepares the file of the next segment in advance, and disposes of old segments.
+"""Prepares the file of the next log segment, the *spare*, in advance, and disposes of old segments.
 
 The fastest durable write is one that overwrites previously written space. So a trimmed segment of the right size is recycled as
 the spare. If there is no spare when a quarter of the current segment is used, a new file is allocated and filled with zeros in
-small steps. The rest of the current segment and the spare also serve as a reserve for the entries that must still be logged on
-a full disk. If a whole segment does not fit, the log continues in small segments, because the large one can be trimmed only
-once it has a successor.
+small steps.
+
+The spare and the unused part of the current segment are also a reserve for the entries that must still be logged on a full
+disk. If a full-size segment does not fit, the log continues in small segments. Otherwise the current segment could never be
+freed, because a segment can be trimmed only once it has a successor.
 
 All of it runs on one housekeeping thread. A failure here loses nothing: the log then makes its next segment itself, or refuses
 entries. Only `take` and the properties are called from other threads.

@@ -28,8 +28,9 @@ class SyncPolicy(Protocol):
 class AdaptivePolicy:
     """Syncs on the loop while the moving average of the sync time is low. Uses the thread until the disk has proved fast.
 
-    Two thresholds prevent frequent switching. Large batches never run on the loop, because their time grows with their size.
-    Blocking an idle loop delays nothing, so there the average may be as high as _IDLE_S.
+    The threshold for leaving the loop is higher than that for returning to it, which prevents frequent switching. Large batches
+    are never synced on the loop, because the time grows with their size. Blocking an idle loop delays nothing, so an idle loop
+    syncs by itself up to an average of _IDLE_S.
     """
 
     def __init__(self) -> None:

@@ -92,5 +92,6 @@ class Syncer:
 
     def _run_in_thread(self, sync: Callable[[], object], synced: Synced) -> None:
         outcome = self._measure(sync)
-        with contextlib.suppress(RuntimeError):  # the loop was closed without stop(): no caller is left
+        # The event loop was closed without stopping the replicator, so no caller is waiting.
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._end, synced, *outcome)

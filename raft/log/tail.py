@@ -15,7 +15,10 @@ _OVERHEAD = 200
 
 
 class Tail:
-    """Invariant: `_entries[_dropped:]` are the consecutive entries from `_first` on, and use `_bytes` <= `_bytes_max`."""
+    """A cache of the newest log entries.
+
+    Invariant: `_entries[_dropped:]` are the consecutive entries from `_first` on, and use `_bytes` <= `_bytes_max`.
+    """
 
     __slots__ = ("_bytes", "_bytes_max", "_dropped", "_entries", "_first")
 

@@ -1,7 +1,7 @@
 """The terms of the log's entries, in memory, as the indexes where each term begins.
 
 A term lasts for thousands of entries, so a few indexes give the term of every entry without disk access. This includes the
-entry before the first, whose term a leader needs as `prev_term` when it sends the first entry.
+*base*, the entry just before the log's first. A leader needs the base's term as `prev_term` when it sends the first entry.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from bisect import bisect_right
 
 
 class TermIndex:
-    """The log's terms, as runs. `_starts` and `_terms` both increase; run `i` lasts from `_starts[i]` to the next start."""
+    """The terms of the log's entries. Term `_terms[i]` lasts from index `_starts[i]` to the next start. Both lists increase."""
 
     __slots__ = ("_starts", "_terms")
 

@@ -2,14 +2,14 @@
 opened.
 
 docs/internals/wal.md has the file format, docs/internals/decisions/0002-write-ahead-log.md the reasons. Rules:
-- `append` takes entries into memory; `sync` writes all of them with one durable write into one segment. All of them become
-  durable or, after Refused, none of them is there, now or after any crash.
+- `append` buffers entries in memory, and `sync` writes all of them into one segment, with one durable write. If `sync` raises
+  Refused, none of these entries is in the log, and none reappears after a crash.
 - Only bytes after the last durable record are ever written. Durable entries change only by making a new segment or by removing
   old ones.
-- A full disk refuses entries and recovers. Any other write error leaves the page cache in an unknown state: the log stops, and
-  only opening it again shows what is there.
-- `sync` may run in another thread than the rest, one at a time. `truncate_suffix`, `reset` and `close` require that no sync
-  runs.
+- On a full disk, the log refuses entries, and works again once there is space. Any other write error leaves the page cache in
+  an unknown state. The log then stops, and only reopening it shows which entries it has.
+- `sync` may run in a different thread from the other methods, but only one sync may run at a time. `truncate_suffix`, `reset`
+  and `close` require that no sync runs.
 
 Not here: group commit and the waiting callers (raft/cluster/), the meaning of entries.
 """
@@ -38,7 +38,8 @@ _NO_LIMIT = 1 << 62
 @dataclass(frozen=True, slots=True)
 class WalOptions:
     segment_bytes: int = 64 << 20
-    first_segment_bytes: int = 4 << 20  # a new log starts small: its first segment is filled with zeros before use
+    # The first segment is small, because a new log must fill it with zeros before it can be used.
+    first_segment_bytes: int = 4 << 20
     room: DiskRoom | None = None  # if None, whole segments are allocated as long as they fit
 
 
@@ -72,7 +73,8 @@ class Wal:
         if recovered.segments:
             self._durable = self._last = recovered.segments[-1].index_last
             self._term = recovered.segments[-1].term_last
-        #: As found when the log was opened: the MEMBERSHIP entries, and (index, term) of each entry that begins a term.
+        #: Results of the scan when the log was opened: the indexes of the MEMBERSHIP entries, and the (index, term) of each
+        #: entry that begins a term.
         self.memberships_found = tuple(index for segment in recovered.segments for index in segment.memberships_found)
         self.terms_found = tuple(start for segment in recovered.segments for start in segment.terms_found)
 
@@ -166,7 +168,7 @@ class Wal:
             if len(payload) > PAYLOAD_MAX:
                 raise Refused(errno.EFBIG, f"a log entry of {len(payload)} bytes is too large, the limit is {PAYLOAD_MAX}")
             size += record_size(len(payload))
-        # A record stores its position within the batch in 24 bits, and a larger one would overflow into its kind.
+        # A record stores its position within the batch in 24 bits. A larger position would overflow into the field `kind`.
         if len(self._pending) + len(batch) > POSITION_MAX:
             raise Refused(errno.EAGAIN, "too many log entries wait for one sync")
         with self._state_lock:
@@ -242,7 +244,7 @@ class Wal:
         return self.read(index, index)[0].term
 
     def truncate_suffix(self, index: int) -> None:
-        """Remove all entries after `index`; durable on return. Fails like `sync`, all or nothing."""
+        """Remove all entries after `index`, atomically and durably. Raises Refused and Stopped, like `sync`."""
         self._check_idle()
         if not self.first_index - 1 <= index <= self._last:
             raise ValueError(f"cannot cut after {index}: the log has {self.first_index} to {self._last}")
@@ -263,7 +265,7 @@ class Wal:
         self._assert_invariants()
 
     def reset(self, index: int, term: int) -> None:
-        """Drop everything: the log continues after `index`, which came from a state image. Durable on return."""
+        """Durably drop all entries, and continue the log after (`index`, `term`), the last entry of a state image."""
         self._check_idle()
         # The `start` flag voids all older segments at once, so a crash before they are removed cannot bring them back.
         self._replace(base=index + 1, term_before=term, start=True)

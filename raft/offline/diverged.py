@@ -1,6 +1,7 @@
-"""Blocks a disk whose state differs from a majority's: the file `diverged` holds the reason, and no node starts there.
+"""Keeps a node from starting after its state was found to differ from the majority's.
 
-Without it, the node would serve the wrong state again after the next start, until the difference is found once more.
+The file `diverged` marks the data directory, and holds the reason. Without that file, the node would serve the wrong state
+again after a restart, until the difference is detected once more.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Prepares a directory for a cluster: the first node founds it, every other node joins. Offline.
 
 Rules:
-- The base file is written last. Until then, founding and joining can be repeated after a crash.
-- A single server founds its cluster when it first starts. Only a single server's directory can be founded a second time, to
-  give its member a name and addresses so that other nodes can join. This keeps its state, its identity, and the log entries
-  that the state lacks. If the state holds all entries, the log is dropped, so that new nodes receive the state instead of
-  replaying its history.
+- The file `base`, which holds the membership, is written last. Until then, founding and joining can be repeated after a crash.
+- A single server founds its cluster when it first starts. Only a single server's directory can be founded a second time, which
+  gives the server a name and addresses, so that other nodes can join. The server keeps its state, its identity, and the log
+  entries that the state lacks. If the state holds all entries, the log is dropped, so that new nodes receive a state image
+  instead of replaying the history.
 - A joining node must start empty, because existing data would not be part of the cluster's history.
 
 Not here: how the cluster adds the new node (membership.add, by an entry of the log).
@@ -72,7 +72,7 @@ def found_cluster(
             term = _prepare_log(wal, state_index, state_term)
         finally:
             wal.close()
-        # This node wrote every entry of this term by itself, so it has voted for itself.
+        # This node has written all entries of this term, as its leader. So record that it voted for itself.
         hard_state = HardStateFile(disk, directory, reserve=reserve)
         if hard_state.state.term <= term:
             hard_state.save(HardState(term, member.name))
@@ -92,7 +92,9 @@ def _prepare_log(wal: Wal, state_index: int, state_term: int) -> int:
 
 
 def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> NodeIdentity:
-    """Prepare an empty directory for a new node of this cluster. Returns its identity; the node id is the member's incarnation.
+    """Prepare an empty directory for a new node of this cluster, and return the node's identity.
+
+    Its `node_id` identifies this disk, and becomes `Member.incarnation` when the node is added.
 
     May be repeated until the node is started. Raises Refused (EINVAL: no cluster id; EEXIST: the directory has a log, a state
     or another cluster's identity), LogCorrupt, Stopped, OSError (EBUSY: a server runs on it).

@@ -1,8 +1,8 @@
 """Decides whether another node may connect: the checks of its Hello, in order, and the reasons for a refusal.
 
-This node's membership may be out of date: the node was away, or it is new and replays the log. So it accepts an unknown node
-that has a *newer* membership (thesis, section 4.1: a server accepts a leader that is not in its own configuration). An unknown
-node with the same or an older membership was removed.
+This node's membership may be out of date, because this node was offline, or is new and still replays the log. So it accepts an
+unknown peer that has a *newer* membership (Raft thesis, section 4.1: a server accepts a leader that is not in its own
+configuration). An unknown peer with the same or an older membership must have been removed, and is refused.
 
 Pure, except for the PeerBook. The certificate's identity was checked before (peer_connection.py).
 """
@@ -20,13 +20,13 @@ from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, PeerRefusal
 class Reason:
     """The values of PeerRefusal.reason; docs/internals/peer-protocol.md says what to do about each."""
 
-    PROTOCOL: Final = "protocol"  # it broke the protocol, or speaks another version
-    CLUSTER: Final = "cluster"  # it belongs to another cluster
-    CERTIFICATE: Final = "certificate"  # its certificate is not that of the node it claims to be
-    NAME: Final = "name"  # it has this node's own name, or is not the node that was dialed
-    NOT_MEMBER: Final = "not-member"  # it was removed, or never added
-    OTHER_DISK: Final = "other-disk"  # the name is a member's, but the disk is not
-    OLD_DISK: Final = "old-disk"  # an old copy of the member's disk
+    PROTOCOL: Final = "protocol"  # the peer violated the protocol, or speaks another version
+    CLUSTER: Final = "cluster"  # the peer belongs to another cluster
+    CERTIFICATE: Final = "certificate"  # the peer's certificate does not match the name that it claims
+    NAME: Final = "name"  # the peer has this node's own name, or is not the node that was dialed
+    NOT_MEMBER: Final = "not-member"  # the peer was removed, or never added
+    OTHER_DISK: Final = "other-disk"  # the peer has a member's name, but not that member's disk
+    OLD_DISK: Final = "old-disk"  # the peer runs on an old copy of the member's disk
 
 
 _REJOIN_ADVICE: Final = "remove the node from the cluster and add it again with an empty directory"
@@ -64,8 +64,8 @@ def is_admissible(name: str, incarnation: str, membership_index: int, membership
     member = membership.get(name)
     if member is not None and member.incarnation == incarnation:
         return True
-    # A new node knows no members yet, and a lagging node may not know the current leader. If they refused unknown nodes, they
-    # could never receive the membership that lists them.
+    # A new node knows no members yet, and a lagging node may not know the current leader. If such a node refused unknown peers,
+    # it could never receive the membership that lists these peers.
     return not membership.members or membership_index > membership.index
 
 

@@ -1,17 +1,20 @@
-"""Remembers the other nodes' disks, to detect an old copy that comes back.
+"""The peer book: remembers the other nodes' disks, to detect a node that comes back with an old copy of its disk.
 
-Raft relies on disks that do not forget. An old copy of a disk (a restored image, a clone of a virtual machine) has the right
-incarnation, but its log lacks entries that it acknowledged, and its vote could make the cluster lose them. Three checks detect
-it:
-- Every disk counts the starts of its node, and every handshake reports the count: a lower one than before means an older copy.
-- Each start has a nonce: the same count with a different nonce means a second copy that was started equally often.
-- The leader records the last entry known to be committed and durable on each disk: a log that ends earlier has lost entries.
+Raft relies on disks that do not forget. An old copy, such as a restored image or a cloned virtual machine, has the right
+*incarnation*, the ID of the disk. But its log lacks entries that the node has acknowledged, and the node's vote could make the
+cluster lose these entries. Three checks detect an old copy:
 
-One file, replaced atomically and checksummed. Starts are saved before a handshake continues, progress from time to time: a
-crash only makes a check less strict. When the file cannot be written, the node continues with what is in memory. When it cannot
-be read, the node does not start: it would count from one again, and the others would take it for an old copy.
+- Every disk counts how often its node has started, and every handshake reports the count. A lower count than before means an
+  older copy.
+- Each start has a nonce. The same count with a different nonce means a second copy that was started equally often.
+- The leader records the last entry known to be committed and durable on each disk. A log that ends earlier has lost entries.
 
-The book guards against operators' mistakes and faulty disks. The safety of log and vote does not depend on it.
+The book is one checksummed file, which is replaced atomically. A start count is saved before the handshake continues. Log
+positions are saved only periodically, because losing them in a crash only makes a check less strict. If the file cannot be
+written, the node continues with the book in memory. If the file cannot be read, the node does not start: it would count its
+starts from one again, and the other nodes would mistake its disk for an old copy.
+
+The book guards against operators' mistakes and faulty disks. The safety of the log and the vote does not depend on it.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class PeerBook:
     """Owns the file `peers` of a directory that the caller has locked. Raft thread only."""
 
     def __init__(self, disk: Disk, directory: str, start: int, nonce: bytes, peers: dict[str, KnownDisk]) -> None:
-        self.start = start  # the number of this start
+        self.start = start  # how often this node has started on this disk, including now
         self.nonce = nonce
         self._reserve = Reserve(disk, directory)  # a node must be able to start on a full disk
         self._peers: BoundedMap[str, KnownDisk] = BoundedMap(PEERS_MAX)  # by name, least recently connected first
@@ -108,7 +111,8 @@ class PeerBook:
     def note_committed(self, name: str, term: int, index: int) -> None:
         """Record that entry `index` of `term` is committed, and durable at `name`. Cheap; saved some time later.
 
-        `term` is the entry's, not the leader's: the log of `name` may end right there.
+        `term` must be the entry's term, not the leader's current term. The peer's log may end at this entry, and a higher term
+        would then make its disk look like an old copy.
         """
         recorded = self._peers.get(name)
         if recorded is not None and index > recorded.index:

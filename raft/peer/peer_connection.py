@@ -14,7 +14,7 @@ Rules:
 - Frames that arrive before OPEN are limited to 4 KiB, and OPEN must be reached within the handshake timeout.
 - Frames are written immediately and in order, because the caller may block in a log sync right afterwards. Data that the socket
   does not accept is queued up to a limit. Beyond that, the connection is aborted, and Raft resends what is still needed.
-- The owner is notified of every event, and `lost` is the last. It is never called from inside `send`.
+- The ConnectionOwner is notified of every event, and `lost` is the last event. The owner is never called from inside `send`.
 
 A connection knows nothing about the membership or about other connections.
 """
@@ -119,7 +119,8 @@ class PeerConnection(asyncio.Protocol):
         self.proven: str | None = None  # the node in the verified certificate
         self.certificate: Verified | None = None
         self.hello: Hello | None = None  # the peer's Hello, once it is accepted
-        self.serial = 0  # assigned by the node with the lower name
+        # Decides which of two connections between the same nodes is kept. The node whose name sorts lower assigns it.
+        self.serial = 0
         self.close_reason = "the other side closed it"
         self.faulted = False  # the connection was closed because of the peer's error
         self.address = "?"
@@ -191,7 +192,7 @@ class PeerConnection(asyncio.Protocol):
         # Disable write buffering. Otherwise uvloop holds small writes until the end of the loop iteration, so the followers
         # would get entries only after this node's own sync.
         stream.set_write_buffer_limits(0)
-        if self.state is ConnectionState.CLOSED:  # it was closed while still connecting
+        if self.state is ConnectionState.CLOSED:  # the connection was closed while the socket was still connecting
             self._owner.socket_connected(self)
             self._transport.abort()
             return
@@ -324,7 +325,10 @@ class PeerConnection(asyncio.Protocol):
         self._owner.opened(self)
 
     def _on_refusal(self, refusal: PeerRefusal) -> None:
-        """Close the connection and report the other side's refusal. When both refuse, both receive the reason."""
+        """Close the connection, and report the peer's refusal to the owner.
+
+        The refusal is reported even if this node has refused the peer too, so that each side learns the other's reason.
+        """
         if self.state is not ConnectionState.LINGERING:
             self.close(f"it refused this node: {refusal.detail}")
         self._owner.refused(self, refusal)
@@ -353,7 +357,7 @@ class PeerConnection(asyncio.Protocol):
         self._half_close()
 
     def _half_close(self) -> None:
-        """Close the sending side, so that the peer reads everything and closes. If it does not, abort a moment later."""
+        """Close the sending side, so that the peer can read all data and close. Abort if it has not closed after `linger_s`."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return

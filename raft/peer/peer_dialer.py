@@ -1,7 +1,7 @@
 """Dials one other node whenever there is no connection to it.
 
-- The node whose name sorts lower dials immediately, and the other node after a delay. The second dial is needed if the lower
-  node cannot reach its peer, or does not know it yet, since a new node knows no others.
+- The node whose name sorts lower dials immediately. The other node dials too, after a delay, because the first node may be
+  unable to reach it, or may be new and not know any other node yet.
 - Failed attempts are repeated with exponential backoff and jitter, so that nodes that lost each other do not dial at the same
   time.
 
@@ -23,7 +23,11 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DialTiming:
-    """The first and the longest delay between attempts, and the initial delay of the node with the higher name."""
+    """The delays of a dialer.
+
+    The backoff between attempts grows from `first_s` to `max_s`. The node whose name sorts higher waits `initial_delay_s`
+    before its first attempt.
+    """
 
     first_s: float = 0.05
     max_s: float = 2.0
@@ -66,7 +70,7 @@ class PeerDialer:
             while self._disconnected.is_set():
                 try:
                     await self._attempt()
-                except Exception:  # this is a bug, but giving up on the peer would be worse
+                except Exception:  # an exception here is a bug, but ending the task would stop all further dialing
                     log.exception("an attempt to reach another node failed")
                 if self._disconnected.is_set():
                     await asyncio.sleep(backoff.next())

@@ -6,8 +6,8 @@ Guarantees to consensus:
   are lost.
 - `send` never blocks and never calls back. When it returns, an accepted message has been written to the socket, unless the
   socket's buffer is full.
-- The other side's identity is proven: by a certificate of the cluster's CA that names the node, by the cluster id, by the
-  disk's incarnation, and by this node's record of that disk (peer_admission.py, peer_book.py).
+- The peer's identity has been verified: its certificate from the cluster's CA, its cluster ID, the ID of its disk (the
+  *incarnation*), and that the disk is not an old copy (peer_admission.py, peer_book.py).
 
 If a pair has two connections, the node with the lower name decides which one stays, by the serial in its Welcome. So both sides
 keep the same one, whichever side dialed, and a new connection replaces a half-open one.
@@ -101,10 +101,14 @@ class PeerTransport:
         state_format: int = 0,
         addresses: Addresses | None = None,
     ) -> None:
-        """`addresses` are this node's current addresses. Raises CertificateError if this node cannot use the TLS files."""
+        """Create the transport. Raises CertificateError if this node cannot use the TLS files.
+
+        `addresses` are this node's current addresses, which it announces to its peers.
+        """
         if tls is not None and (principal := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {principal}; node {name} needs one of its own")
-        self.refused_by: dict[str, PeerRefusal] = {}  # nodes that refuse this one, until they accept it
+        # The peers that have refused this node, by name. An entry is removed when the peer accepts a connection.
+        self.refused_by: dict[str, PeerRefusal] = {}
         self._identity = identity
         self._name = name
         self._contexts = contexts_of(tls) if tls is not None else None
@@ -215,7 +219,10 @@ class PeerTransport:
     # -- connections -------------------------------------------------------------------------------------------------------
 
     def _others(self, membership: Membership) -> set[str]:
-        """The nodes to dial: none while this node is not a member itself, because it does not know the real members."""
+        """Return the names of the nodes to dial.
+
+        A node that is not in its own membership dials no one, because it does not know the current members.
+        """
         if self._closing or self._name not in membership:
             return set()
         return {member.name for member in membership.members} - {self._name}
@@ -246,7 +253,10 @@ class PeerTransport:
         )
 
     async def _dial(self, name: str) -> None:
-        """Try once to connect to a member, first at its introduced address. Returns when the outcome is known."""
+        """Try once to connect to a member, and return when the outcome is known.
+
+        An address from `introduce` is tried before the address in the membership.
+        """
         member = self._consensus.known_members().get(name)
         if member is None:
             return
@@ -312,7 +322,11 @@ class PeerTransport:
         )
 
     def socket_connected(self, connection: PeerConnection) -> None:
-        """Register a connection. If too many are unidentified, drop the oldest: an honest peer needs only milliseconds."""
+        """Register a new connection.
+
+        If too many incoming connections are still in their handshake, drop the oldest. A real peer completes its handshake
+        within milliseconds.
+        """
         self._all.add(connection)
         self._all_closed.clear()
         if self._closing:
@@ -367,7 +381,7 @@ class PeerTransport:
     def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
         peer = connection.peer
         if peer is None or self._closing:
-            return  # a peer without a name, on a connection without TLS
+            return  # without TLS, a peer can refuse this node before it has identified itself
         reason, detail = _printable(refusal.reason), _printable(refusal.detail)
         self.refused_by[peer] = PeerRefusal(reason, detail)
         if self._log_throttle.due("refused by", peer, reason):
@@ -398,7 +412,8 @@ class PeerTransport:
         paused = now - self._ticked_at > limits.ping_s
         self._ticked_at = now
         for connection in list(self._open.values()):
-            if paused:  # this process was paused: what arrived meanwhile has not been read yet
+            # This process was paused, so messages may be waiting unread. Do not count the pause as silence of the peer.
+            if paused:
                 connection.last_contact_at = now
             silence = now - connection.last_contact_at
             if self._contexts and connection.certificate and not self._contexts.accepts(connection.certificate):
@@ -437,7 +452,10 @@ def join_address(host: str, port: int) -> str:
 
 
 def _rank(connection: PeerConnection) -> tuple[int, int]:
-    """Return the key that decides which of two connections is kept: the peer's later start, then the later handshake."""
+    """Return a connection's rank. Of two connections to one peer, that with the higher rank is kept.
+
+    A connection to a more recently started process of the peer ranks higher. Otherwise the later handshake does.
+    """
     assert connection.hello is not None
     return connection.hello.start, connection.serial
 

@@ -1,11 +1,11 @@
 """The wire format between nodes: the only translator between protos/peer.proto and messages.py.
 
 Rules:
-- One table row per kind of frame lists its fields and their bounds. They apply in both directions, so a node never sends what
-  the other side would refuse.
+- `_ROWS` lists the fields of each kind of frame, and their bounds. Both encoding and decoding check the bounds, so a node never
+  sends a frame that its peer would refuse.
 - Decoding is total: any bytes give a value or a WireError, and every length is checked against a limit before it is used.
-- Append and AppendReply are sent for every entry. They have fixed layouts, which cost a fraction of what protobuf does. Their
-  first bytes are not valid protobuf tags.
+- Append and AppendReply are sent for every entry, so they have fixed layouts, which cost far less CPU time than protobuf. They
+  are recognized by their first byte, which is not a valid protobuf tag.
 
 Pure. peer_connection.py decides who may send what when.
 """
@@ -61,7 +61,7 @@ class Hello:
     start: int  # how many times a node has been started on this disk
     start_nonce: bytes
     term: int
-    last_index: int  # durable
+    last_index: int  # the last durable entry of the sender's log
     last_term: int
     membership_index: int  # the index of the sender's newest membership, or 0 if it has none
     protocol: int = PROTOCOL
@@ -348,7 +348,10 @@ def _check_reply(reply: m.AppendReply) -> None:
 
 
 class FrameSplitter:
-    """Splits a stream into frames. Buffers one incomplete frame and the last chunk, never more than `limit` allows."""
+    """Splits a byte stream into length-prefixed frames.
+
+    It buffers only one incomplete frame, of at most `limit` bytes, and the data of the last `feed`.
+    """
 
     def __init__(self, limit: int = STRANGER_BYTES_MAX) -> None:
         self.limit = limit  # the largest size of the next frame, in bytes
@@ -375,6 +378,6 @@ class FrameSplitter:
         frame = bytes(memoryview(self._buffer)[start:end])
         self._offset = end
         if end == len(self._buffer):
-            self._buffer.clear()  # a large frame's memory is not kept
+            self._buffer.clear()  # free the memory now, because the frame may have been large
             self._offset = 0
         return frame

@@ -27,7 +27,7 @@ ADVICE = "add a step to tests/formats/script.py, and run `make formats`"
 @pytest.mark.parametrize(
     ("version", "example"), [(name, key) for name in RELEASES for key in examples.expected(RELEASES[name])]
 )
-def test_a_stored_example_reads_the_same_as_in_its_release(version: str, example: str) -> None:
+def test_stored_format_examples_of_each_release_still_decode_to_the_same_values(version: str, example: str) -> None:
     examples.check(RELEASES[version], example)
 
 
@@ -51,7 +51,7 @@ def test_the_current_version_has_all_stored_examples() -> None:
 
 
 @pytest.mark.parametrize("example", ["node", "single server", "dumps", "backups"])
-def test_expected_json_matches_the_files_that_were_written(example: str) -> None:
+def test_the_expectations_of_the_format_examples_match_the_written_files(example: str) -> None:
     """Guard against empty expectations: expected.json records whatever the readers returned, even if they found nothing."""
     contents = examples.expected(NEWEST)[example]
     for volume in ("plain", "encrypted"):
@@ -71,7 +71,7 @@ def test_every_operation_succeeds_in_the_newest_backup() -> None:
     assert OPERATIONS.keys() - {entry.items[0].op.declared.kind for entry in entries} == set(), ADVICE
 
 
-def test_the_newest_backup_writes_every_kind_of_record() -> None:
+def test_the_newest_example_backup_contains_every_kind_of_state_record() -> None:
     kinds = {name: key for name, key in vars(keys).items() if isinstance(key, bytes)}
     assert {kind.prefix for kind in keys.TABLE} <= set(kinds.values())
     written_keys: set[bytes] = set()
@@ -79,7 +79,7 @@ def test_the_newest_backup_writes_every_kind_of_record() -> None:
         assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written_keys)] == [], ADVICE
 
 
-def test_new_examples_can_be_written_and_read() -> None:
+def test_newly_generated_format_examples_round_trip() -> None:
     examples.check_round_trip()
 
 

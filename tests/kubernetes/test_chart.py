@@ -193,7 +193,7 @@ def test_adding_replicas_does_not_restart_metadata_pods() -> None:
     assert three["template"] == five["template"]
 
 
-def test_backup_values_reach_the_job_and_config_map_without_a_pod_restart(tmp_path: Path) -> None:
+def test_changing_the_charts_backup_values_does_not_restart_the_metadata_pods(tmp_path: Path) -> None:
     store, restore = "s3://safe?region=a&endpoint=https://b", "0123456789abcdef-2@1970-01-01T00:00:01"
     defaults, configured = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
     assert defaults["StatefulSet", "keelfs-meta"] == configured["StatefulSet", "keelfs-meta"]
@@ -241,7 +241,7 @@ def test_templates_do_not_depend_on_the_cluster_the_time_or_randomness() -> None
     assert [action for action in actions if re.search(impure, re.sub('"[^"]*"', "", action))] == []
 
 
-def test_pod_options_apply_to_all_pods_but_the_proxy_only_to_keelfs_containers() -> None:
+def test_pod_options_reach_all_pods_and_https_proxy_is_set_only_in_keelfs_containers() -> None:
     assert pods().keys() >= {"meta", "setup", "controller", "node", "webhook", "dashboard", "s3", "webdav", "check"}
     for component, pod in pods().items():
         assert pod["metadata"]["labels"]["team"] == "storage", component

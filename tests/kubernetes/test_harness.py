@@ -38,7 +38,7 @@ def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("machine")
-def test_a_cluster_is_removed_after_a_sigkill_of_its_owner() -> None:
+def test_a_test_cluster_is_removed_when_the_process_that_created_it_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", _OWNER], cwd=ROOT, stdout=subprocess.PIPE, text=True) as owner:
         assert owner.stdout
         name, node = owner.stdout.readline().split()

@@ -37,7 +37,7 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("machine_name", ["x86_64", "aarch64"])
-def test_the_lock_has_wheels_for_each_platform_of_the_image(machine_name: str, tmp_path: Path) -> None:
+def test_locked_dependencies_have_wheels_for_each_platform_of_the_container_image(machine_name: str, tmp_path: Path) -> None:
     """The image has Debian 12's Python and glibc, but no compiler. This test queries the package index."""
     platform = ("--python-version=3.11", f"--python-platform={machine_name}-manylinux_2_36", "--only-binary=:all:")
     locked = ("--no-deps", "--require-hashes", f"--requirements={_LOCK}", "--no-binary=pysyncobj")  # it is pure Python

@@ -103,7 +103,7 @@ def test_a_pod_with_a_copied_disk_waits_for_the_operators_confirmation(release: 
 
 
 @pytest.mark.full
-def test_the_first_pod_waits_for_the_others_after_losing_its_disk(release: Release, namespace: Namespace) -> None:
+def test_the_first_metadata_pod_waits_for_its_peers_after_losing_its_disk(release: Release, namespace: Namespace) -> None:
     system, before = release.namespace, cluster_id(release, PODS[0])
     with writing(namespace, "a disk lost during an outage"):
         system.patch("statefulset", "keelfs-meta", {"spec": {"replicas": 1}})

@@ -83,7 +83,9 @@ def test_an_imported_snapshot_is_checked_restored_and_deleted(release: Release, 
     assert handle.rpartition("@")[2] not in [row["name"] for row in snapshots(release)]
 
 
-def test_a_claim_of_the_restore_size_works_and_a_smaller_one_is_refused(release: Release, namespace: Namespace) -> None:
+def test_a_claim_restored_from_a_snapshot_must_request_at_least_the_restore_size(
+    release: Release, namespace: Namespace
+) -> None:
     namespace.claim("data", "8Mi")
     namespace.pod("writer", "data", script="head -c 1048576 /dev/urandom > /data/file; sync /data/file")
     namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")

@@ -30,7 +30,7 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
 
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.sampled(2)
-def test_all_features_survive_an_event(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
+def test_all_features_keep_working_after_a_cluster_event(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
     run_event(stage, event, in_use)
 
 

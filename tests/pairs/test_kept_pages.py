@@ -26,7 +26,7 @@ CASES: dict[str, tuple[dict[str, Any], Event]] = {
 
 
 @pytest.mark.parametrize(("options", "event"), CASES.values(), ids=CASES)
-def test_mapped_files_follow_changes_after_an_event(home: Path, options: dict[str, Any], event: Event) -> None:
+def test_mapped_files_show_remote_writes_after_a_cluster_event(home: Path, options: dict[str, Any], event: Event) -> None:
     """Reading a cached page of a mapping sends no request, so it stays current only if the new stream restores the watch."""
     with Stage(home, **options) as stage:
         stage.start()

@@ -44,7 +44,7 @@ def first(stage: Stage, request: pytest.FixtureRequest) -> Iterator[Feature]:
 
 @pytest.mark.rotating(16)
 @pytest.mark.parametrize(("first", "second"), list(pairs()), indirect=["first"], scope="module")
-def test_two_features_work_together_in_one_directory(stage: Stage, first: Feature, second: Feature) -> None:
+def test_each_pair_of_features_works_in_one_directory(stage: Stage, first: Feature, second: Feature) -> None:
     place = stage.place(f"{first.__name__}-{second.__name__}")
     with place.held:
         checks = [feature(place) for feature in dict.fromkeys((first, second))]

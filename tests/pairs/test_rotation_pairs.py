@@ -78,7 +78,7 @@ def snapshot(stage: Stage) -> list[Path]:
     ],
     indirect=["stage"],
 )
-def test_a_lease_rotates_before_and_after_an_event(stage: Stage, happenings: list[events.Event]) -> None:
+def test_lease_rotation_still_works_after_each_disruptive_event(stage: Stage, happenings: list[events.Event]) -> None:
     place = stage.place("flooded")
     for event in happenings:
         with (flood := flood_in(place, event.__name__)).running():

@@ -83,7 +83,7 @@ def in_groups(size: int, *events: Event) -> list[ParameterSet]:
 
 @one_case_a_day
 @pytest.mark.parametrize("events", [pytest.param((killed_server,), id="one"), *in_groups(3, *EVENTS)])
-def test_all_features_survive_events_on_a_mount_with_a_token(home: Path, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_disruptions_on_a_mount_that_uses_a_token(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, "team") as confined:
         confined.start()
         in_use = use_all(confined)
@@ -94,7 +94,7 @@ def test_all_features_survive_events_on_a_mount_with_a_token(home: Path, events:
 
 @one_case_a_day
 @pytest.mark.parametrize("events", [pytest.param((), id="token"), *in_groups(2, *EVENTS)])
-def test_all_features_survive_a_takeover_after_each_event(home: Path, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_a_takeover_after_each_disruptive_event(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, "" if events else "team", takeover=True) as takeover_stage:
         takeover_stage.start()
         in_use = use_all(takeover_stage)
@@ -105,7 +105,7 @@ def test_all_features_survive_a_takeover_after_each_event(home: Path, events: tu
 
 @one_case_a_day
 @pytest.mark.parametrize("events", in_groups(3, new_keys, killed_worker, *EVENTS))
-def test_all_features_survive_events_on_an_encrypted_volume(
+def test_all_features_survive_cluster_events_on_an_encrypted_volume(
     home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
 ) -> None:
     keelfs("volume", "key", "create", home / "key")
@@ -119,7 +119,7 @@ def test_all_features_survive_events_on_an_encrypted_volume(
 
 @one_case_a_day
 @pytest.mark.parametrize("events", in_groups(2, *EVENTS))
-def test_all_features_survive_events_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_disruptive_events_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, takeover=True, group=True) as stage:
         stage.start()
         in_use = use_all(stage)
@@ -136,7 +136,9 @@ def test_all_features_survive_events_in_a_cache_group(home: Path, events: tuple[
     "events", in_groups(2, killed_proxy, failover, killed_worker, killed_mount, compression, sync_and_back, compaction_of_all)
 )
 @pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
-def test_all_features_survive_events_on_proxied_mounts(home: Path, directory: str, events: tuple[Event, ...]) -> None:
+def test_all_features_survive_disruptive_events_on_proxied_mounts(
+    home: Path, directory: str, events: tuple[Event, ...]
+) -> None:
     with Stage(home, directory, takeover=True, group=not directory, proxied=True) as stage:
         stage.start()
         wait_for(lambda: [stage.cluster.proxy_of(name) for name in ("one", "two")] == ["n4", "n2"], "the mounts' nodes")
@@ -178,7 +180,7 @@ def test_all_features_survive_volume_moves_between_raft_groups(home: Path, direc
 @pytest.mark.parametrize(
     ("takeover", "is_pod"), [(False, False), (True, False), (True, True)], ids=["plain", "takeover", "pod"]
 )
-def test_all_features_survive_events_below_a_junction(
+def test_all_features_survive_disruptions_below_a_junction(
     home: Path, takeover: bool, is_pod: bool, events: tuple[Event, ...]
 ) -> None:
     with Stage(home, takeover=takeover, raft_groups=2, attached=True, is_pod=is_pod) as stage:
@@ -245,7 +247,7 @@ def run_event_during_runs(stage: Stage, event: Event, name: str) -> None:
         pytest.param({"takeover": True}, [new_keys, killed_worker, killed_server], id="encrypted"),
     ],
 )
-def test_runs_of_name_changes_in_flight_survive_events(
+def test_in_flight_runs_of_name_changes_survive_disruptive_events(
     home: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], events: list[Event]
 ) -> None:
     if new_keys in events:

@@ -75,7 +75,7 @@ def test_open_writers_continue_after_access_is_granted_again(mount: Held) -> Non
 
 
 @pytest.mark.parametrize("during_takeover", [False, True])
-def test_a_mapping_outlives_its_session_if_the_state_was_not_rolled_back(mount: Held, during_takeover: bool) -> None:
+def test_an_mmap_stays_writable_in_a_new_session_if_the_state_was_not_rolled_back(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         os.fsync(fd)

@@ -45,7 +45,7 @@ def test_the_recommended_disks_have_room_for_a_restore_rehearsal() -> None:
         assert disk - state - stated("N GiB for the log") > SPACE_FACTOR * state + 1
 
 
-def test_the_sizing_rows_for_raft_groups_scale_the_largest_single_group() -> None:
+def test_the_sizing_table_for_raft_groups_is_derived_from_the_largest_single_group() -> None:
     millions, _, memory, _, disk = ROWS[-1]
     lines = re.findall(r"^\| \d+ billion .*", PAGE, re.MULTILINE)
     rows = [[int(number.replace(",", "")) for number in re.findall(r"[\d,]+", line)] for line in lines]

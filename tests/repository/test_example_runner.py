@@ -45,19 +45,19 @@ def test_example_output_may_differ_only_in_volatile_values(old: str, new: str, i
     assert matches(Step("", tuple(SHOWN.splitlines())), SHOWN.replace(old, new).splitlines()) is is_same
 
 
-def test_an_elision_matches_any_lines_but_only_at_its_position() -> None:
+def test_an_ellipsis_in_expected_output_matches_any_lines_at_its_position_only() -> None:
     step = Step("", ("a", "[...]", "b", "c"))
     assert [matches(step, printed) for printed in ("abc", "axybc", "xabc", "abxc", "acb", "ac")] == [True, True, *[False] * 4]
 
 
-def test_a_varies_pattern_masks_parts_of_lines_and_whole_lines() -> None:
+def test_the_example_runner_ignores_output_that_is_declared_as_varying() -> None:
     step = Step("", ("2 files, 648 B",), varies=r"\d+ B$|^waiting.*")
     assert matches(step, ["waiting for n2", "2 files, 700 B"])
     assert not matches(step, ["3 files, 648 B"])
     assert not matches(step, ["waiting for n2"])
 
 
-def test_a_refresh_keeps_elisions_and_the_changed_lines_between_them() -> None:
+def test_refreshing_example_output_updates_the_lines_and_keeps_the_elisions() -> None:
     step = Step("", ("name main", "[...]", "trash_days 7", "[...]"))
     printed = ["name other", "id 1", "root 2", "trash_days 8", "uuid 3"]
     assert refreshed(step, printed) == ("name other", "[...]", "trash_days 8", "[...]")
@@ -95,7 +95,9 @@ def run_examples(page: Path, text: str, place: str = "", program: str = "bash") 
         ("<!-- `gone` then: true -->\n", "$ true", "0 commands"),
     ],
 )
-def test_a_wrong_example_fails(tmp_path: Path, note: str, session: str, error: str) -> None:
+def test_the_example_runner_fails_on_an_incorrect_documentation_example(
+    tmp_path: Path, note: str, session: str, error: str
+) -> None:
     with pytest.raises(AssertionError, match=error):
         run_examples(tmp_path / "page.md", f"{note}```console\n{session}\n```\n")
 

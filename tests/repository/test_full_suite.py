@@ -84,7 +84,7 @@ def test_each_test_group_is_in_exactly_one_part_of_the_suite() -> None:
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 1), (3, 1), (8, 1), (100, 13)])
-def test_rotation_runs_some_cases_each_day_and_all_within_the_period(count: int, most: int) -> None:
+def test_rotation_runs_some_cases_daily_and_every_case_once_per_period(count: int, most: int) -> None:
     cases = [f"test[{number}]" for number in range(count)]
     days = [due_cases(cases, 8, day) for day in range(1003, 1011)]
     assert all(1 <= len(due) <= most for due in days)
@@ -92,7 +92,7 @@ def test_rotation_runs_some_cases_each_day_and_all_within_the_period(count: int,
 
 
 @pytest.mark.parametrize(("seconds", "seeds"), [(0, [7, 100]), (3, [7, 100, 101, 102])])
-def test_a_budget_yields_regressions_and_then_new_seeds_until_the_time_is_up(seconds: int, seeds: list[int]) -> None:
+def test_a_test_budget_yields_regression_seeds_and_then_new_seeds_until_time_is_up(seconds: int, seeds: list[int]) -> None:
     assert list(Budget(seconds, 100, clock=itertools.count().__next__).seeds(7)) == seeds
 
 

@@ -90,7 +90,7 @@ def test_a_planted_defect_is_found(defect: str) -> None:
 
 
 @pytest.mark.full
-def test_a_mistyped_defect_does_not_count_as_found() -> None:
+def test_an_unknown_defect_name_is_a_usage_error_in_the_simulator() -> None:
     assert simulate("--defect=reads-without-leash").returncode == 2
 
 

@@ -137,7 +137,7 @@ MUTANTS: dict[str, tuple[dict[str, Any], Sequence[str]]] = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
-def test_random_runs_catch_each_mutant(name: str) -> None:
+def test_random_simulations_catch_each_planted_raft_defect(name: str) -> None:
     classes, only = MUTANTS[name]
     for seed in range(SEEDS):
         outcome = run_seed(seed, only=only, **classes)
@@ -147,7 +147,7 @@ def test_random_runs_catch_each_mutant(name: str) -> None:
     pytest.fail(f"a node that {name} went through {SEEDS} seeds")
 
 
-def test_a_scenario_catches_committing_old_terms_by_counting_replicas() -> None:
+def test_the_figure_8_scenario_catches_a_leader_that_commits_old_terms_by_counting() -> None:
     with pytest.raises(Violation, match=r"leader completeness|state-machine safety|stops although"):
         figure_8(started(5, node_class=CommitsByCounting))
 
@@ -191,7 +191,7 @@ def test_a_scenario_catches_advancing_the_commit_index_on_image_pieces() -> None
         deposed_leader_gets_image(started(node_class=CommitsOnImagePieces))
 
 
-def test_a_scenario_catches_overlapping_membership_changes() -> None:
+def test_the_simulator_catches_a_node_that_allows_overlapping_membership_changes() -> None:
     """The partitioned n1 and n2 remove the other three nodes one by one, and so become a majority of the remaining members."""
     cluster = started(5, node_class=OverlapsMembershipChanges)
     cluster.network.partition(["n1", "n2"], ["n3", "n4", "n5"])

@@ -258,7 +258,7 @@ class SlowNode(Node):
 
 
 @pytest.mark.parametrize("reason", ["not-leader", "moving", "", "no-quorum"])
-def test_a_long_call_still_waits_for_the_election_that_interrupts_it(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+def test_a_long_admin_call_still_waits_for_a_new_leader_after_a_failover(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     """Regression: the wait was measured from the start of the call, so `keelfs policy run` failed immediately.
 
     An empty `reason` stands for a node that died.

@@ -65,7 +65,9 @@ def stream(node: Any, **options: Any) -> Changes:
     per_message=st.integers(1, 3),
     restart=st.integers(0, 20),
 )
-def test_no_change_is_missed_or_duplicated(sizes: list[int], breaks: list[int], per_message: int, restart: int) -> None:
+def test_a_changelog_reader_gets_each_change_exactly_once_across_interruptions(
+    sizes: list[int], breaks: list[int], per_message: int, restart: int
+) -> None:
     """This holds across broken streams, and across a restart of the reader after any change."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(changes.time, "sleep", lambda seconds: None)

@@ -20,13 +20,14 @@ class CacheSettings:
     """The settings of a disk cache.
 
     `limit_bytes` is divided equally among the directories, and 0 disables the cache. The fraction `free_share` of each disk's
-    bytes and inodes stays free. The first directory also holds a group member's seed, and passthrough copies.
+    bytes and inodes stays free. The first directory also holds the backing files for passthrough, and the seed that determines
+    which blocks this client owns in a cache group.
     """
 
     directories: tuple[Path, ...]
     limit_bytes: int
     free_share: float = 0.0
-    # Set if other users could create the directory first, so that it must be checked (disk/private_directory.py).
+    # Set if another user could have created the directory. Its owner and mode are then checked (disk/private_directory.py).
     is_private: bool = False
 
 

@@ -1,6 +1,7 @@
 """The disk cache as a tier. It verifies what it reads, removes damaged files, and caches what the later tiers return.
 
-A fetch waits only for an earlier write of its own block. If the disks are slower than the store, some blocks are not cached.
+Blocks are written to the cache in the background. A fetch waits for such a write only if it needs the same block. If the disks
+are slower than the store, some blocks are not cached.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.codec import VerifiedSegments
 
-#: How long a miss is remembered. Asking a disk's thread for an absent block takes about as long as a whole random read from a
-#: cache group.
+#: How long a miss is remembered, so that the disk is not asked again. Asking a disk's thread for an absent block takes about as
+#: long as a whole random read from a cache group.
 _ABSENT_S: Final = 10.0
 _ABSENT_MAX: Final = 1 << 16
 #: The longest read that the event loop performs and verifies without a thread.
@@ -60,7 +61,10 @@ class DiskTier:
         self.hits = self.misses = 0
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
-        """Return verified bytes without blocking, if the range is short, its file is open, and it is in the page cache."""
+        """Return verified bytes without blocking, or None if that is not possible.
+
+        The range must be short and in the page cache, and the block's file must already be open.
+        """
         file = self._open.get(ref)
         if file is None or (trailer := file.trailer) is None or length > _SHORT_BYTES:
             return None
@@ -69,7 +73,7 @@ class DiskTier:
             payload = block.verify(trailer, first, count, file.read_now(*block.segment_range(trailer, first, count)))
         except OSError:
             return None
-        except BlockCorrupt:  # `read` removes the file
+        except BlockCorrupt:  # the caller falls back to `read`, which removes the damaged file
             self._open.forget(ref)
             return None
         self.hits += 1

@@ -14,7 +14,8 @@ from typing import Final
 
 from keelfs.base.clock import Clock
 
-#: The user for whom the running code works. A driver sets it for each request, and tasks inherit it. It grants no rights.
+#: The user on whose behalf the current code runs. A driver sets it for each request, and tasks inherit it. It is used only for
+#: accounting, and grants no rights.
 USER: Final = ContextVar("user", default=0)
 #: Pseudo-users for the work that serves all users.
 PACKS: Final = -1
@@ -46,14 +47,17 @@ class HeldByUser(dict[int, int]):
 
 
 class FairTurns:
-    """A semaphore that gives each free turn to the user who has the fewest. A user who has none may take one of a few extra
-    turns, because on a slow link it takes seconds until any request ends."""
+    """A semaphore that gives each free slot, or *turn*, to the waiting user who holds the fewest.
+
+    A user who holds no turn may take one of a few extra turns. Otherwise that user would have to wait for a running request to
+    finish, which takes seconds on a slow link.
+    """
 
     def __init__(self, at_once: int) -> None:
         self._free = at_once  # negative while extra turns are in use
         self._extra = min(at_once // 2, _EXTRA_TURNS_MAX)
         self._held = HeldByUser()
-        self._waiting: dict[int, deque[asyncio.Future[None]]] = {}  # the user who was served last comes last
+        self._waiting: dict[int, deque[asyncio.Future[None]]] = {}  # the most recently served user is at the end
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
@@ -93,7 +97,7 @@ class FairPace:
     def __init__(self, bytes_per_s: int, clock: Clock) -> None:
         self._bytes_per_s = bytes_per_s
         self._clock = clock
-        self._served = 0.0  # the virtual time: the bytes carried for a user who was always busy
+        self._served = 0.0  # The virtual time: how many bytes the link would have carried for a user who was always busy.
         self._served_at_s = 0.0
         # Maps each busy user to the virtual time at which all their bytes have been transferred.
         self._ends: dict[int, float] = {}
@@ -110,7 +114,7 @@ class FairPace:
     async def take(self, count: int) -> None:
         """Wait until the current user may transfer `count` bytes."""
         start = self.charge(count)
-        # Users who arrive meanwhile prolong the wait.
+        # Check again after each sleep, because users who have arrived meanwhile prolong the wait.
         while (ahead := sum(min(end, start) - self._served for end in self._ends.values())) > _TIMER_S * self._bytes_per_s:
             await self._clock.sleep(ahead / self._bytes_per_s)
             self._advance()

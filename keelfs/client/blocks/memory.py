@@ -1,6 +1,7 @@
 """The memory of the data path: verified data that was fetched (BlockMemory), and data that waits for its upload (WriteBudget).
 
-They share one limit. Written data and transfers reserve memory, and fetched data makes room for them. For the event loop only.
+Both share one limit. Written data and running transfers reserve memory, and fetched data is evicted to make room for them. Use
+these classes only on the event loop.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class BlockRef(NamedTuple):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Fragment:
-    """The bytes from `start` to `end` of a block, of which a stream has yet to read `unread`."""
+    """The bytes from `start` to `end` of a block. `unread` counts the bytes that a read stream has not consumed yet."""
 
     ref: BlockRef
     start: int
@@ -63,7 +64,7 @@ class BlockMemory:
         return fragments[index - 1] if index and offset < fragments[index - 1].end else None
 
     def take(self, fragment: Fragment, start: int, end: int) -> memoryview:
-        """Return the fragment's part of the block's bytes from `start` to `end`. This also works for an evicted fragment."""
+        """Read the block's bytes from `start` to `end`, as far as the fragment has them. This works even after its eviction."""
         part = fragment.data[start - fragment.start : end - fragment.start]
         if fragment in self._ahead:
             fragment.unread -= len(part)
@@ -113,10 +114,12 @@ class BlockMemory:
         while self._others_bytes > limit // 3 and len(self._others) > 1:
             self._drop(next(iter(self._others)))
         while self.used + self._reserved > limit and len(self._ahead) + len(self._others) > 1:
-            # Streams that have ended leave unread fragments behind. Those must not displace all others.
+            # Streams that have ended leave unread fragments in `_ahead`. Stop evicting from `_others` at a sixteenth of the
+            # limit, or those leftovers could displace everything else.
             if self._others_bytes > limit // 16:
                 self._drop(next(iter(self._others)))
-            # Requests to a hung store reserve memory without using it. Keep a quarter, so that cached reads still work.
+            # Requests to a hung store reserve memory without using it. Stop evicting at a quarter of the limit, so that cached
+            # reads still work.
             elif self.used > limit // 4:
                 self._drop(next(iter(self._ahead)))
             else:
@@ -140,9 +143,9 @@ class BlockMemory:
 class WriteBudget:
     """Counts the bytes written but not yet uploaded, of all files together.
 
-    `take` never fails, because a write's data must be copied before the write can wait. If the budget is `over` then, the
-    writer waits afterwards. So the limit is exceeded by at most one write for each request that the kernel has in flight,
-    and by what users with little data may add (FileBudget).
+    `take` never fails, because a write's data must be copied before the write can wait. If that exceeds the budget (`over`),
+    the writer waits after the copy. So the limit can be exceeded by one write for each request that the kernel has in flight.
+    In addition, users who have little buffered data may keep writing (FileBudget).
     """
 
     def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
@@ -152,7 +155,7 @@ class WriteBudget:
         self.uploading = 0  # the part of `used` that is being uploaded
         self.by_user = HeldByUser()
         self.peak = 0
-        self.lent = 0  # what the budgets of attached volumes use
+        self.lent = 0  # the bytes in use by volumes that are attached at junctions (BorrowedBudget)
         self._waiters: list[asyncio.Future[None]] = []
 
     @property
@@ -190,7 +193,10 @@ class WriteBudget:
 
 
 class FileBudget:
-    """One file's part of a WriteBudget. All of it is charged to `user`, the first writer since the part was last empty."""
+    """One file's part of a WriteBudget.
+
+    The whole part is charged to `user`: the user who wrote first when the file had no buffered data.
+    """
 
     __slots__ = ("_used", "user", "whole")
 

@@ -20,8 +20,8 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.objects.block import BlockCorrupt, Trailer
 from keelfs.objects.local_dir import pread_nowait
 
-#: An open file occupies disk space even after its eviction, and its reads do not count as uses. So the total size of the open
-#: files and the time that each stays open are both limited.
+#: An open file occupies disk space even after its eviction, and reads through its descriptor do not update its time of last
+#: use. So there are limits on the total size of the open files, and on how long each stays open.
 _OPEN_BYTES_MAX: Final = 1 << 30
 _OPEN_S: Final = 20.0
 _CLOSING_THREADS: Final = 4

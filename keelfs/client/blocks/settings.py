@@ -32,12 +32,12 @@ class DataSettings:
     inline_bytes: int = 4096
     buffer_bytes: int = 300 * MIB
     flush_after_s: float = 5.0  # flush dirty data after this time
-    prefetch: bool = True  # read ahead, and fetch whole libraries, packs and often read blocks
+    prefetch: bool = True  # Read ahead, and fetch shared libraries, packs and frequently read blocks in full.
     store: StoreLimits = field(default_factory=StoreLimits)
     origins: Mapping[int, Origin] = field(default_factory=dict)  # where to find objects that came with a dump
     uuid: str = ""  # of the volume; recorded in every object written
     codec: Codec = field(default_factory=Codec, compare=False)
-    has_archives: bool = False  # the store has classes whose objects cannot be read
+    has_archives: bool = False  # the store has archive classes, whose objects cannot be read directly
 
     def __post_init__(self) -> None:
         if self.block_bytes % SEGMENT_BYTES or not 0 < self.block_bytes <= CHUNK_BYTES or CHUNK_BYTES % self.block_bytes:
@@ -53,9 +53,10 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """The size above which the files of a burst (lease/batcher.py) go into packs instead of being stored inline.
+        """The size above which new files go into packs instead of being stored inline, during a burst.
 
-        This is at most 1 KiB, unless the volume's inline size was raised above the default. Then it is the inline size.
+        A *burst* is a long series of new small files (lease/batcher.py). The size is at most 1 KiB. But if the volume's inline
+        size was raised above the default, the inline size applies.
         """
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 

@@ -7,7 +7,7 @@ A request is sent again in two cases:
    budget limits hedging, so that it does not add load to a store that is slow for all clients.
 
 The deadline also applies to a request that hangs, and to the requests queued behind it. Time in the queue does not count while
-the store answers other requests, because a bandwidth limit alone can make it exceed the timeout.
+the store answers other requests. Otherwise a bandwidth limit alone could make requests time out.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ T = TypeVar("T")
 #: A request is late after this many times the 90th percentile of recent requests of its size, but not before _LATE_MIN_S.
 _LATE_FACTOR: Final = 4
 _LATE_MIN_S: Final = 0.25
-#: The threshold while there are too few samples, as in a new process. Nothing else would cut short an answer that trickles in.
+#: A request is late after this time while there are too few samples, as in a new process. Without this default, a request whose
+#: answer only trickles in would never be hedged.
 _LATE_DEFAULT_S: Final = 10.0
 _SAMPLES_MAX: Final = 64
 _SAMPLES_MIN: Final = 8
-#: A hedged request costs one token. Each answer earns a fraction of a token, and a hedge that wins gets most of its cost back.
+#: The budget for hedging is a token bucket. A hedged request costs one token, and gets most of it back if it wins the race.
+#: Each answer earns a fraction of a token.
 _TOKENS_PER_ANSWER: Final = 0.01
 _REFUND: Final = 0.75
 _TOKENS_MAX: Final = 2.0
@@ -123,7 +125,10 @@ class StoreRequests:
             await self._clock.sleep(backoff.next())
 
     async def send(self, request: Callable[[], T], size: int) -> T:
-        """Make one attempt, which moves about `size` bytes. `request` blocks; it may run twice, and outlive this call."""
+        """Make one attempt at a request that transfers about `size` bytes.
+
+        `request` runs in a thread. It may run twice, and may still be running when this call returns.
+        """
         queued_s = self._clock.time()
         async with self._turns.turn():
             # Time in the queue counts only from the store's last answer to any request.
@@ -168,7 +173,7 @@ class StoreRequests:
                 running[-1].add_done_callback(refund)
 
         def refund(second: asyncio.Future[T]) -> None:
-            if not second.cancelled() and second.exception() is None:  # a loser is cancelled
+            if not second.cancelled() and second.exception() is None:  # the hedge has won; a loser would be cancelled
                 self._hedging.won()
 
         def give_up() -> None:

@@ -24,7 +24,8 @@ from keelfs.objects.block import BlockCorrupt, Trailer
 from keelfs.objects.codec import VerifiedSegments
 from keelfs.objects.object_store import InPlaceReads, ObjectDenied, ObjectStore, SecondCopies
 
-#: Damaged data is read this many times. If a network damages one answer in twenty, one read in 64 million still fails.
+#: How many times a read is attempted while its data arrives damaged. If a network damages one answer in twenty, only one read
+#: in 64 million fails.
 READS_MAX: Final = 6
 _TRAILERS_MAX: Final = 1024
 
@@ -32,7 +33,10 @@ _Get = Callable[[str, int, int | None], Buffer]
 
 
 class NoUrl(ObjectDenied):
-    """The mount's grant allows no URL for a block, and no program waits for bytes that the server could read for it."""
+    """Raised if the mount's grant allows no presigned URL for a block, and no program is waiting for the block.
+
+    If a program were waiting, the mount would read the needed bytes through the server instead.
+    """
 
 
 class StoreTier:
@@ -56,7 +60,8 @@ class StoreTier:
         except BlockCorrupt:
             if (least := fetch.least) is None:
                 raise
-        return await self._read_intact(fetch, least)  # each segment has its own checksum, so the needed ones may be intact
+        # Retry with only the needed segments. Each segment has its own checksum, so these may be intact.
+        return await self._read_intact(fetch, least)
 
     async def _read_intact(self, fetch: Fetch, span: BlockSpan) -> BlockData:
         for number in range(READS_MAX - 1):
@@ -102,7 +107,7 @@ class StoreTier:
             if (block_data := self._load_in_place(key, span, query_store=True)) is not None:
                 return block_data
             raise
-        assert segments is not None  # a store raises an error where a cache returns None
+        assert segments is not None  # only a cache returns None for a missing object; a store raises
         return BlockData(span.start, segments.payload, segments, is_from_store=True)
 
     def _load_in_place(self, key: str, span: BlockSpan, *, query_store: bool) -> BlockData | None:

@@ -70,7 +70,7 @@ class Fetch:
         return None if least == self.span else least
 
     def when_needed(self, call: Callable[[BlockNeed], None]) -> None:
-        """Make the call as soon as a program waits for the fetch, which may be at once, or never."""
+        """Call `call` as soon as a program waits for this fetch. That may be immediately, or never."""
         if self.need is None:
             self._waiting.append(call)
         else:

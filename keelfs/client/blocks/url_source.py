@@ -34,7 +34,7 @@ _OUTDATED: Final = (errno.ESTALE, errno.ENOENT, errno.ENODATA)
 
 
 class FilePosition(NamedTuple):
-    """A byte of a file. Its extent entitles the mount to read a block."""
+    """A position in a file. A mount may read a block if the file's extent at this position refers to the block."""
 
     ino: int
     offset: int
@@ -130,7 +130,11 @@ class UrlSource:
         return await asyncio.gather(*map(read_part, range(start, start + length, READ_BYTES_MAX)))
 
     async def _ask_of_file(self, request: Callable[[], pb.Request], description: str) -> pb.Response:
-        """Ask about a file's object. If it is missing, send the journal and ask again: the server may lack new extents."""
+        """Send a request about one of a file's objects.
+
+        If the server reports the object as missing, send the journal and retry, because the server may not have the file's new
+        extents yet.
+        """
         try:
             return await self._ask(request(), description)
         except ObjectMissing:

@@ -6,8 +6,9 @@ Rules
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
  - At most `limit` inodes, about 400 bytes each; the least recently used are dropped first.
- - Files that programs have read are `pinned` until the kernel forgets them. They are stored as bytes, which halves the memory
-   and costs no garbage collection. At PINNED_MAX, no pin is evicted, because each training epoch would flush an LRU cache.
+ - The attributes of files that programs have read are `pinned` until the kernel forgets the files. They are stored as bytes,
+   which halves the memory and costs no garbage collection. Once PINNED_MAX is reached, no more files are pinned. Old pins are
+   not evicted, because each training epoch would flush an LRU cache.
 
 `former` keeps the last known attributes of dropped directories. A removed directory may still be open or a program's working
 directory when the metadata service has already deleted its inode.
@@ -58,18 +59,21 @@ class AttrCache:
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
-        # If the watch on the parent ended after the request was sent, no invalidation would ever remove this answer. `drop`
-        # marks it as overtaken.
+        # If the watch on the parent ended after the request was sent, no invalidation would ever remove this answer from the
+        # cache. `drop` marks the answer as overtaken, so it is not cached below. `end_watch` records ended watches under the
+        # key `~ino`.
         if tick < self.watch_ended_tick and self._overtakes.hit(~parent_of(attr), tick):
             self.drop(ino)
         cached = self.get(ino)
         if tick != self.tick and self._overtakes.hit(ino, tick):
             if cached is not None and cached.raw != attr.raw and cached.version <= attr.version:
-                self.drop(ino)  # the answer may be to this mount's own change, for which no invalidation comes
+                # The cached attributes may be outdated: this may be the answer to the mount's own change, for which no
+                # invalidation comes.
+                self.drop(ino)
             return cached if cached is not None and cached.version > attr.version else attr
         if cached is not None:
-            # All changes of one log entry have the same version, so `data_version` breaks the tie. The answer to a commit can
-            # overtake the answer to an earlier change in its entry, which waits for other mounts.
+            # All changes of one log entry have the same version, so `data_version` breaks the tie. Their answers can arrive out
+            # of order: a commit may be answered while an earlier change in the same entry still waits for other mounts.
             ahead = cached.version - attr.version or cached.data_version - attr.data_version
             if ahead > 0:
                 return cached

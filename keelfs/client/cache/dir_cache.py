@@ -8,7 +8,7 @@ page or two, registered here so that it receives changes.
 When a directory is evicted, the names of files that AttrCache has pinned move to `pinned`, which serves only lookups. Each
 takes about 120 bytes there.
 
-Some names are remembered after they have left the cache, only to show paths to people (`places`).
+Some names are remembered after they have left the cache (`places`). They are used only to display paths to users.
 """
 
 from __future__ import annotations
@@ -142,7 +142,10 @@ class DirCache:
         return [*{*self._dirs, *self._windows}]
 
     def places(self) -> Iterator[Place]:
-        """Yield the former names, and then the cached ones. The cache may change during the iteration."""
+        """Yield the remembered names that have left the cache, and then the cached names.
+
+        The cache may change during the iteration.
+        """
         yield from (*self._in_use, *self._removed)
         for directory in list(self._dirs.values()):
             if namespace.is_list(directory.ino):  # `.snapshots` is not among its parent's entries
@@ -150,7 +153,10 @@ class DirCache:
             yield from (_place(directory.ino, item) for item in list(directory.names.values()))
 
     def clear(self, open_files: Container[int] = ()) -> None:
-        """Empty the cache. `places` keeps the names of directories and open files, which programs use without a lookup."""
+        """Empty the cache.
+
+        The names of directories and open files stay available to `places`, because programs use those without another lookup.
+        """
         for directory in self._dirs.values():
             used = [item for item in directory.names.values() if item.type == DIRECTORY_TYPE or item.ino in open_files]
             self._in_use.extend([_place(directory.ino, item) for item in used])

@@ -8,9 +8,9 @@ The two are separate:
    (None) until there are more holes than entries, so that a removal costs only a bisection.
 
 When another client changes a name, that name is in `doubt` until it is looked up again, and the listing is *torn*. `unplaced`
-counts the names whose cookie is unknown. A listing is not `exact` if it is torn, or if it has reached the end with unplaced
-names. A new reader then fetches it again. A reader that is already waiting still gets the entries in doubt, because the other
-client's change may have been refused.
+counts the names whose cookie is unknown. A listing is not `exact` if it is torn, or if it has reached the end while some names
+are unplaced. A new reader then fetches the listing again. A reader that is already waiting still gets the entries that are in
+doubt, because the other client's change may have been refused.
 
 In-flight requests about the directory are counted (`ask`, `answered`). Names that change in the meantime are marked, so that an
 older answer cannot restore or remove them.
@@ -47,10 +47,10 @@ class CachedDirectory:
     complete: bool = False
     absent: set[bytes] = field(default_factory=set)  # names known not to exist, while the directory is not complete
     doubt: set[bytes] = field(default_factory=set)
-    filter: NameFilter | None = None  # replaces `complete` in huge directories
+    filter: NameFilter | None = None  # in a directory that is too large to cache: tells which names do not exist
     huge: bool = False
     unplaced: int = 0
-    era: int = 0  # counts restarts of the listing; a page requested in an earlier era is not part of it
+    era: int = 0  # Counts the restarts of the listing. A page that was requested before the last restart is discarded.
     marks: Overtakes[bytes] = field(default_factory=Overtakes)
     requests_in_flight: int = 0
     page: asyncio.Task[FsError | None] | None = None  # the page that is being read
@@ -64,7 +64,8 @@ class CachedDirectory:
     _items: list[DirItem | None] = field(default_factory=list)
     _holes: int = 0
     _torn: bool = False  # another client changed names since the listing began
-    _unsettled: set[bytes] = field(default_factory=set)  # names in doubt that the current listing will settle
+    # The names that were in doubt when the current listing began. Completing the listing resolves their doubt.
+    _unsettled: set[bytes] = field(default_factory=set)
     # The doubtful entries that are missing from a torn listing, by cookie.
     _withheld: dict[int, DirItem] = field(default_factory=dict)
 
@@ -180,12 +181,18 @@ class CachedDirectory:
         return entries
 
     def withhold(self, item: DirItem) -> None:
-        """Keep a doubtful entry that the listing lacks. It must have no attributes, or the kernel would cache it."""
+        """Save an entry that is in doubt, and thus missing from the listing, for `with_withheld`.
+
+        The entry must have no attributes, or the kernel would cache it.
+        """
         if self._torn and item.cookie:
             self._withheld[item.cookie] = item
 
     def with_withheld(self, items: Sequence[DirItem], cookie: int) -> Sequence[DirItem]:
-        """Fill the gaps in `items`, which follow `cookie`. Only for a reader that began before the listing was torn."""
+        """Return `items`, the entries after `cookie`, merged with the entries in that range that are in doubt.
+
+        Use this only for a reader that began before the listing was torn.
+        """
         if not self._withheld:
             return items
         last = items[-1].cookie if items else self.cursor
@@ -214,7 +221,9 @@ class CachedDirectory:
         self._unsettled = set(self.doubt)
 
     def begin_after(self, cookie: int) -> None:
-        """Drop the entries up to `cookie` from a window, whose reader has passed them."""
+        """Drop the entries up to `cookie`, which the reader has passed. Only for a single reader's listing
+        (DirCache.window).
+        """
         passed = bisect_right(self._cookies, cookie)
         for item in self._items[:passed]:
             if item is None:

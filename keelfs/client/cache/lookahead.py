@@ -1,8 +1,8 @@
-"""Caches the first chunks of files, which arrive with listings and lookups before any program reads the files.
+"""Caches the maps of files' first chunks. They arrive with listings and lookups, before any program reads the files.
 
-A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
-A random reader of a huge data set fills the table once, and from then on gets chunks only with its lookups.
-prefetch_credit.py decides how many to ask for.
+Each map is stored with the attributes that arrived with it, and is valid while the file's cached attributes are the same. So
+this cache needs no invalidations. A program that reads a huge data set in random order fills the cache once, and from then on
+gets maps only with its lookups. prefetch_credit.py decides how many maps to request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from keelfs.protos import meta_pb2 as pb
 
 _BYTES_MAX: Final = 32 << 20
 _FILE_BYTES: Final = 450  # the overhead per file; it also keeps the number of files below the attribute cache's limit
-_LOOKED_UP_MAX: Final = 256  # files between their lookup and their open
+_LOOKED_UP_MAX: Final = 256  # how many files are kept that have been looked up but not opened yet
 _DIRECTORIES_MAX: Final = 20_000
 _SUBDIRECTORIES_MAX: Final = 16
 
@@ -32,7 +32,7 @@ class ListingProgress:
     cursor: int = 0
     subdirectories: list[int] = field(default_factory=list)  # not visited yet
     last_cookie: int = 0
-    misses: int = 0  # first reads that found nothing, although the listing had ended
+    misses: int = 0  # first reads that found no prefetched chunk after the listing had ended
 
     def count_miss(self) -> None:
         """Count a miss. After repeated misses, resume a finished listing, because the directory may have grown."""
@@ -62,7 +62,7 @@ class Lookahead:
         return progress
 
     def add(self, directory: int, page: pb.Response, is_known: Callable[[int], object]) -> None:
-        """Keep the directory's next page, except for files that are known already."""
+        """Cache the chunks in the directory's next page, except those of files for which `is_known` is true."""
         progress, files = self.progress(directory), self._files
         entries: Sequence[pb.DirEntry] = page.entries
         progress.last_cookie = entries[-1].cookie if entries else progress.last_cookie

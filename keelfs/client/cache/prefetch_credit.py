@@ -1,13 +1,16 @@
 """Keeps the number of directory entries that a mount prefetches in proportion to the number that its programs use.
 
-A *use* is the first lookup or the first read of a file. It is a *hit* if prefetching has saved its request, or else a *miss*.
+A *use* is the first lookup or the first read of a file. It is a *hit* if prefetching has made a request unnecessary, and
+otherwise a *miss*. Uses earn credit, and prefetching spends it.
 
-- In a directory, one page is free, and each use pays for ENTRIES_PER_USE more entries. The first misses pay nothing.
-  So a node that reads its few shards of a checkpoint does not list those of all other nodes.
-- The free page is small, unless programs have used more entries in each of the last directories, as in a walk over a tree.
-- All directories draw on one reserve, which fits into the caches. Each hit refills it a little. So a shuffled epoch over a
-  larger data set fills the caches once, instead of replacing entries that have not been used yet.
-- Only reads pay for the files' first chunks (lookahead.py). A program that only lists gets none.
+- A directory's first page needs no credit. Each use earns ENTRIES_PER_USE more entries, except for the first UNPAID_MISSES
+  misses. So a machine that reads its few shards of a job's checkpoint does not list the shards of all other machines.
+- The first page is small. It is larger if programs have used more entries in each of the most recent directories, as in a walk
+  over a tree.
+- All directories also draw on one shared reserve of credit, which is small enough for the entries to fit into the caches. Each
+  hit refills the reserve a little. So a shuffled training epoch over a larger data set fills the caches once, instead of
+  replacing entries that have not been used yet.
+- Only reads earn credit for the files' first chunks (lookahead.py). A program that only lists directories gets no chunks.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ CHUNKS_PER_READ: Final = 64
 REQUEST_ENTRIES: Final = 16  # a request costs as much as this many entries
 #: After this time without a first read, the credit for chunks starts over.
 PAUSE_S: Final = 10.0
-_REFILL_PER_MISS: Final = 1 / 8  # without it, an empty reserve could never cause another hit
+# Misses refill the reserve too. Otherwise an empty reserve would stay empty, because there are no hits without prefetching.
+_REFILL_PER_MISS: Final = 1 / 8
 _CHUNKS_SAVED_MAX: Final = 8192
-_IN_ORDER: Final = 4  # misses in a row that show a reader who follows the listing
+_IN_ORDER: Final = 4  # after this many misses in cookie order, a reader counts as following the listing
 _STEP_MAX: Final = 8  # the largest distance between two such misses, in cookies
 
 
@@ -55,7 +59,7 @@ class PrefetchCredit:
         self._reserve = Credit(reserve, reserve)
         self._page_max = page_max
         self._clock = clock
-        self._last = deque([DirectoryCredit()], maxlen=2)  # the directories that got their free page last
+        self._last = deque([DirectoryCredit()], maxlen=2)  # the last two directories whose first page was prefetched
         self._chunks = Credit(_CHUNKS_SAVED_MAX)
         self._read_s = -math.inf
 

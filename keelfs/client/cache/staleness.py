@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 K = TypeVar("K")
 
-#: The limit of marks. When it is exceeded, all in-flight requests count as overtaken.
+#: The maximum number of keys that are marked as invalidated. Beyond it, all in-flight requests count as overtaken.
 MARKS_MAX: Final = 4096
 
 

@@ -1,1 +1,1 @@
-"""How a mount acts for the commands of its users (docs/internals/user-commands.md)."""
+"""Lets a mount send requests on behalf of the `keelfs` commands that its users run (docs/internals/user-commands.md)."""

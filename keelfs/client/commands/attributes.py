@@ -30,7 +30,7 @@ REPLY_PIECE_BYTES: Final = 60_000  # a value has at most 64 KiB
 
 #: The errors that have a special meaning. keelfs/rpc/mount_client.py has their messages.
 NOT_YET: Final = errno.EAGAIN
-NO_CHANNEL: Final = errno.ECONNRESET  # it was idle for too long, or another process has taken the mount over
+NO_CHANNEL: Final = errno.ECONNRESET  # the channel was idle for too long, or another process has taken the mount over
 TOO_MANY: Final = errno.EUSERS
 UNKNOWN_CALLER: Final = errno.ESRCH
 LIMITED_ROOT: Final = errno.EPERM  # uid 0 without its usual capabilities
@@ -39,7 +39,10 @@ _NAME: Final = re.compile(re.escape(PREFIX) + rb"([0-9a-f]{32})\.([a-z]+)(?:\.(\
 
 
 class ChannelCall(NamedTuple):
-    """The parts of an attribute's name."""
+    """One call on a channel, as encoded in the name of an attribute.
+
+    `verb` is open, writable, put, get or close. For open, `offset` holds the caller's file descriptor instead of an offset.
+    """
 
     channel: str
     verb: str

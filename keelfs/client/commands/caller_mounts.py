@@ -1,8 +1,8 @@
 """Checks that no other mount hides a part of a command's directory from its caller, or makes that part read-only.
 
 FUSE does not report through which mount a request came, and chroot hides mounts from a process's mount table. So the check
-requires a mount in that table that shows the directory. The table then also lists all mounts below it
-(docs/internals/user-commands.md).
+requires that the caller's mount table has a mount that contains the directory. Such a table also lists all mounts below the
+directory (docs/internals/user-commands.md).
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ class InnerMount(NamedTuple):
     """Another mount inside this FUSE mount. A *place* is a path from the FUSE mount's root, with "/" at both ends."""
 
     place: str
-    path: str  # as the caller names it
-    hides: bool  # otherwise it shows the same files, but read-only
+    path: str  # the mountpoint, as the caller sees it
+    hides: bool  # if false, the mount shows the same files, but read-only
 
 
 @dataclass(frozen=True, slots=True)
 class CallerMounts:
     """A caller's view of this FUSE mount.
 
-    `roots` are the places at which the caller's mounts of it start, and `inner` the mounts inside those. `held` is the inode
-    that the caller's descriptor refers to, or 0 if that is unknown.
+    The caller may have several bind mounts of this file system. `roots` has the place of each one's root, and `inner` the other
+    mounts inside them. `held` is the inode that the caller's descriptor refers to, or 0 if that is unknown.
     """
 
     roots: frozenset[str] = frozenset()
@@ -80,13 +80,14 @@ class MountedTree:
     """The state that all volumes of one FUSE mount share for commands. The mount fills it in at startup."""
 
     volumes: AttachedVolumes | None = None
-    device: str | None = None  # before Linux 6.16, only the process that has mounted knows it
+    # The mount's device number. Before Linux 6.16, it is unknown if another program has mounted the descriptor.
+    device: str | None = None
     is_passed: bool = False  # the descriptor was mounted by another program, perhaps in another PID namespace
     renames: RenameTracker = field(default_factory=RenameTracker)
     inspected_users: set[int] = field(default_factory=set)  # the users whose mount tables are being read
     listing_turns: asyncio.Lock = field(default_factory=asyncio.Lock)  # see UserSession
-    #: Limits the CPU time for reading mount tables. All users share it, because a user with subordinate IDs can pose as
-    #: thousands.
+    #: Limits the CPU time for reading mount tables. All users share one limit, because a user with subordinate IDs can pose as
+    #: thousands of users.
     _cpu: CpuShare = field(default_factory=lambda: CpuShare(0.2))
 
     def cannot_see(self, caller: Caller) -> bool:
@@ -101,7 +102,8 @@ class MountedTree:
         names = place.split(b"/")[1:-1]
         is_plain = len(place) <= SUBDIR_MAX and place == b"/".join([b"", *names, b""]) and {b"", *DOTS}.isdisjoint(names)
         if self.volumes is not None and is_plain:
-            with contextlib.suppress(FsError):  # one error for every wrong place, so that the caller learns no names
+            # Every wrong place gives the same error, so that the caller cannot probe for names.
+            with contextlib.suppress(FsError):
                 client = self.volumes.clients()[0]
                 kernel_ino = ino = client.meta.root
                 for name in names:
@@ -113,9 +115,10 @@ class MountedTree:
         raise _refusal("the directory was moved or removed, or the grant does not reach it; check it, or mount it again")
 
     async def entries_leading_to(self, mounts: CallerMounts, place: bytes, read_s: float) -> EntryNames:
-        """Return the directory entries on the paths to the inner mounts. Renaming one could move a mount into `place`.
+        """Return the directory entries on the paths to the inner mounts.
 
-        Raises ClientError if that may have happened since the table was read at `read_s`. Lookups can raise FsError.
+        Renaming such an entry could move a mount into `place`. Raises ClientError if one may have been renamed since `read_s`,
+        when the mount table was read. Lookups can raise FsError.
         """
         assert self.volumes is not None
         if sum(mount.place.count("/") for mount in mounts.inner) > _ENTRIES_MAX:
@@ -167,7 +170,9 @@ class MountedTree:
         children = defaultdict[str, list[MountedAt]](list)
         for mount in table:
             children[mount.parent].append(mount)
-        remaining_bytes = TABLE_BYTES_MAX  # each place repeats the root of its outer mount, which can have any length
+        # Limit the total length of the places. Each repeats the root of its outer mount, so together they could be far longer
+        # than the table.
+        remaining_bytes = TABLE_BYTES_MAX
         while own_mounts:
             outer = own_mounts.pop()
             for mount in children.pop(outer.number, ()):
@@ -202,7 +207,8 @@ def read_fdinfo(pid: int | str, fd: int) -> dict[str, str]:
     """Return the first fields of proc_pid_fdinfo(5), or {} without permission to trace the process. Raises OSError."""
     with contextlib.suppress(PermissionError), open(f"/proc/{pid}/fdinfo/{fd}", errors="replace") as file:
         lines = [line.partition(":") for line in file.read(1024).split("\n")]
-        return {name: value.strip() for name, _, value in reversed(lines)}  # later lines may hold the caller's own text
+        # The first occurrence of a field wins, because later lines may contain text that the caller controls.
+        return {name: value.strip() for name, _, value in reversed(lines)}
     return {}
 
 

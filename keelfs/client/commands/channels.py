@@ -39,7 +39,8 @@ from keelfs.protos import meta_pb2 as pb
 
 CHANNELS_MAX: Final = 128
 USER_CHANNELS_MAX: Final = 16
-#: The limit for all subordinate IDs of one user together. It is generous, because they may be the users of many containers.
+#: The limit of channels for all subordinate IDs of one user together. It is generous, because these IDs may belong to the users
+#: of many containers.
 _SUBORDINATE_CHANNELS_MAX: Final = CHANNELS_MAX // 2
 _SUBUID: Final = Path("/etc/subuid")
 IDLE_S: Final = 20.0
@@ -59,7 +60,10 @@ class _Exchange:
 
 
 class _Channel:
-    """A channel at the directory `top`. `uid` is its owner as the kernel reports it, and `user` the same user in the volume."""
+    """A command's channel, opened at the directory `top`.
+
+    `uid` is the command's user as the kernel reports it. `user` has that user's credentials in the volume.
+    """
 
     def __init__(self, mount: MetaClient, tree: MountedTree, uid: int, top: int, user: pb.Cred) -> None:
         self.uid: Final = uid
@@ -88,7 +92,8 @@ class _Channel:
         try:
             self._idle.set(IDLE_S)
             await self.ended.wait()
-            await self._opening.acquire()  # a cancelled attach would leave its session open at the servers
+            # Wait if the session is still being opened. Cancelling that would leave the session open at the servers.
+            await self._opening.acquire()
         finally:
             self._idle.close()
             try:
@@ -107,7 +112,7 @@ class _Channel:
         return self._closed.wait()
 
     def abort(self) -> None:
-        """End the channel without waiting for an attach."""
+        """End the channel immediately, even if its session is still being opened."""
         self.ended.set()
         self._tasks.cancel()
 
@@ -152,7 +157,7 @@ class _Channel:
     async def _execute(self, command: command_pb2.CommandRequest) -> command_pb2.CommandReply:
         async with self._opening:
             if self._session is None:
-                if self._has_tried:  # each attempt may cost a long check and a connection
+                if self._has_tried:  # Allow only one attempt, because each may cost a long check and a connection.
                     raise FsError(errno.EINVAL, "this channel's session could not be opened; open another channel")
                 self._has_tried = True
                 if self.mounts is not None and not self._mount.attachment.snapshot:  # UserSession.open refuses snapshots
@@ -199,6 +204,7 @@ class CommandChannels:
             ).encode()
         call = ChannelCall.decode(name)
         if call.verb == "open" and call.channel not in self._channels:
+            # For this verb, `offset` holds the caller's file descriptor.
             return self._open(call.channel, ino, caller, call.offset)
         if (channel := self._find(call, ino)).uid != caller.uid:
             raise FsError(attributes.NO_CHANNEL)
@@ -246,7 +252,9 @@ class CommandChannels:
                 # Use a new thread, so that other commands do not queue behind a long table.
                 with contextlib.closing(Workers("mounts", 1)) as thread:
                     channel.mounts = await thread.run(lambda: self._tree.mounts_of(caller.pid, fd))
-        finally:  # only now can the channel end, so the limits on channels also bound these threads
+        # Start the channel only after the thread has finished. The channel cannot end earlier, so the limits on channels also
+        # limit the number of these threads.
+        finally:
             self._tree.inspected_users.remove(caller.uid)
             self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
         return b""
@@ -254,12 +262,13 @@ class CommandChannels:
     def _user_of(self, caller: Caller) -> pb.Cred:
         """Return the credentials with which a process acts in the volume.
 
-        Raises FsError if they could give it more rights than its own system calls have.
+        Raises FsError if these credentials could give the process more rights than its own system calls have.
         """
         if not self._squash.maps_all and not permission.is_identified(caller):
             raise FsError(attributes.UNKNOWN_CALLER)
         if self._squash.maps(caller):
-            # A rootless namespace hides the user's groups, so those of the grant apply, as they do to its system calls.
+            # A rootless namespace hides the user's groups. So use the grant's groups, which also apply to the user's system
+            # calls.
             groups = () if self._squash.inside is None else self._mount.terms.groups
             return permission.enforced_cred(self._squash.anon._replace(groups=groups))
         if caller.uid == 0 and not permission.overrides_permissions(caller):

@@ -58,7 +58,7 @@ _FIELDS: Final = {
     "create_snapshot": "ino name path period",
     "delete_snapshot": "number",
 }
-#: The other extended attributes need capabilities that root lacks in a container.
+#: The prefixes of the extended attributes that commands may use. All others need capabilities that root lacks in a container.
 _XATTRS: Final = (b"user.", b"system.", protection.ATTRIBUTE)
 _SETTABLE: Final = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_MTIME
 _BITMAPS_MAX: Final = 16_384
@@ -131,7 +131,9 @@ class UserSession:
         if kind == "listxattr":
             response.data = b"".join(name + b"\0" for name in response.data.split(b"\0") if name.startswith(_XATTRS))
         if response.entries or response.removed_entries or response.snapshots:
-            async with turns:  # the programs' requests must not wait behind the listings of many commands at once
+            # Let only one listing proceed per iteration of the event loop. Otherwise the requests of other programs could wait
+            # behind the listings of many commands.
+            async with turns:
                 await asyncio.sleep(0)
         self._learn(response)
         return response
@@ -151,9 +153,13 @@ class UserSession:
         return kind, pb.Request(**operation)
 
     def _learn(self, response: pb.Response) -> None:
-        """Note the inodes and snapshots that an answer has shown. `_require_known` finds listed entries by their parents."""
+        """Record the inodes and snapshots that an answer has revealed to the user.
+
+        Most entries of a listing need no record, because `_require_known` accepts them through their parent directory.
+        """
         inodes = [Attr(response.attr).ino] if response.attr else []
-        inodes += [entry.ino for entry in response.entries if entry.attr and not Attr(entry.attr).fields.parent]  # hard links
+        # Hard-linked files have no single parent, so they need their own records.
+        inodes += [entry.ino for entry in response.entries if entry.attr and not Attr(entry.attr).fields.parent]
         inodes += [snapshot.root for snapshot in response.snapshots]
         inodes += [Attr(entry.attr).fields.parent for entry in response.removed_entries]
         self._known_inodes.update(inodes)

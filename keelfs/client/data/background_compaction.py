@@ -1,13 +1,14 @@
 """Background compaction of files that this mount has written in many small extents, or overwritten.
 
 Rules
- - Recording a commit costs only a few additions. A chunk is checked only after enough has been written to it: at once if it is
-   a lot, otherwise when the writes pause, or the file is closed.
- - Small appends are not counted. The append that takes the file past a round size causes the check. So a log is checked equally
-   often, and by one mount at a time, however many mounts write it. Appends that a lease writes back are counted instead,
-   because a compaction takes the file out of the lease.
+ - Recording a commit only updates a few counters. A chunk is checked only after enough has been written to it: immediately if a
+   lot was written, and otherwise when the writes pause or the file is closed.
+ - Small appends are not counted. Instead, the append that takes the file past a round size triggers the check. So however many
+   mounts write a log file, it is checked equally often, and by one mount at a time. Appends that are written back under a lease
+   are an exception and are counted, because a compaction takes the file out of the lease.
  - Chunks are compacted one at a time, at a limited rate, and not while the write buffer is full. Programs never wait for it.
- - Nothing depends on it. Errors are logged, and the chunk is left as it is until more is written or `keelfs compact` is run.
+ - Correctness does not depend on compaction. After an error, which is logged, the chunk is left as it is until more is written
+   or `keelfs compact` is run.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from keelfs.client.data.compaction import IN_BACKGROUND, SMALL_BYTES
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
-#: Thresholds for a check while a file is being written, and afterwards: small extents written to a chunk, and bytes replaced.
+#: The thresholds that trigger a check: EXTENTS_* count the small extents written to a chunk, and BYTES_* the overwritten bytes.
+#: *_NOW apply while a file is being written, and the others after a pause or after the file is closed.
 EXTENTS_NOW: Final = 1024
 EXTENTS_PAUSED: Final = 16
 BYTES_NOW: Final = 64 << 20
@@ -85,7 +87,7 @@ class BackgroundCompaction:
     def written(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
         """Count committed slices and the bytes that they replaced, and consider a compaction if there are many.
 
-        `moved` means that the slices were appended at a different position than their fields give.
+        `moved` means that the slices were appended, and landed at another offset than their `chunk` and `pos` say.
         """
         first, last = slices[0], slices[-1]
         start = first.chunk * CHUNK_BYTES + first.pos
@@ -119,7 +121,10 @@ class BackgroundCompaction:
             self._check(ino, file, EXTENTS_NOW, BYTES_CLOSED)
 
     async def close(self) -> None:
-        """Stop. The next chunk gets a moment to finish, because a cancelled compaction leaves objects for `keelfs gc`."""
+        """Stop compacting, after a short wait for the work in progress.
+
+        The wait is worthwhile because a cancelled compaction leaves unused objects behind, which only `keelfs gc` removes.
+        """
         self._is_closed = True
         self._alarm.close()
         deadline = self._clock.call_later(_CLOSE_S, self._tasks.cancel)

@@ -126,7 +126,7 @@ class BlockSource:
     async def keep(self, ref: BlockRef, place: FilePosition) -> bool:
         """Fetch a block for the disk cache, and return whether it was admitted. Raises FsError, ObjectMissing or NoUrl."""
         if others := [other.ended for other in self._running.get(ref, ()) if other.fetch.is_whole]:
-            await asyncio.wait(others)  # they fill the cache, too
+            await asyncio.wait(others)  # these fetches also put the block into the disk cache
         running = self._start(Fetch(ref, BlockSpan(0, ref.size), place, is_warming=True))
         try:
             await asyncio.shield(running.ended)

@@ -1,8 +1,8 @@
 """The committed contents of a file, as this mount knows them: their size, and the cached chunk maps of one version.
 
-Attributes with an older data_version are ignored. After `cut`, sizes in other answers are ignored too, because they would undo
-the truncation. This lasts until the file system has sent the truncation to the metadata service and calls `refresh`, which it
-does even after a failure.
+Attributes with an older data_version are ignored. After a local truncation (`cut`), the sizes in answers to commits and reads
+are ignored too, because they would undo the truncation. The file system ends this state by calling `refresh` after it has sent
+the truncation to the metadata service, even if that request failed.
 
 A map is valid until the contents are known to have changed. To keep this mount's own writes visible, a commit calls `drop` in
 the same step in which it removes the dirty extents. Answers to earlier requests are then discarded.
@@ -74,7 +74,8 @@ class CommittedData:
             self.is_sparse = self._allocated < fields.size
             self.drop(fields.data_version)
         else:
-            self.drop(self.version)  # a newer version is known already; the maps were fetched before the commit
+            # A newer version is already known, so keep its number. Still drop the maps, which were fetched before the commit.
+            self.drop(self.version)
         return self._allocated - before
 
     async def next_chunk(self, chunk: int) -> int:
@@ -96,7 +97,7 @@ class CommittedData:
             epoch = self._epoch
             attr, maps = await self._service.read(self._ino, first_missing, count)
             if epoch != self._epoch:
-                continue  # requested before a commit or drop
+                continue  # the maps were dropped while the request was in flight, so the answer may be outdated
             if (fields := attr.fields).data_version > self.version:
                 self.size = self.size if self._resizing else fields.size
                 self.drop(fields.data_version)

@@ -4,8 +4,8 @@ If a chunk has many small extents, readers need an object for each. And as long 
 all of its objects are kept. Copying extents into one new slice solves both. A large extent of a slice that is mostly in use is
 not copied, because that would gain nothing. Neither are holes and zeros. The result of a compaction is not compacted again.
 
-If other chunks share a pack, its other bytes are not waste, and copying an extent out of it frees nothing. Such packs are left
-to keelfs/admin/volume/pack_survey.py, which sees all their owners.
+If other chunks share a pack, the rest of the pack is not wasted, so copying an extent out of it frees nothing. Such packs are
+left to keelfs/admin/volume/pack_survey.py, which sees all the chunks that use them.
 
 Slices outside the default storage class are not copied either. Their copies would be in the default class, and the store would
 bill the read and the early deletion.
@@ -24,16 +24,18 @@ from keelfs.objects.slices import ZEROS, SliceExtent
 
 #: Number of extents that one CompactChunk may replace or skip.
 EXTENTS_MAX: Final = 4096
-#: With more extents or slices, a chunk may have no room for another commit (docs/internals/objects.md).
+#: A chunk with more extents or slices than this is *crowded*: it may have no room for another commit
+#: (docs/internals/objects.md).
 _CROWDED_EXTENTS: Final = 6000
 _CROWDED_SLICES: Final = 1000
-#: `relief` copies only extents below this length. Too few longer ones fit into a chunk to crowd it.
+#: `relief` copies only extents that are shorter than this. Longer extents cannot crowd a chunk, because too few of them fit.
 SMALL_BYTES: Final = 128 << 10
 _RECORD: Final = struct.Struct(">IIQII")
 _INLINE: Final = 1 << 31
 #: Inline extents cost readers little: this many count as one extent.
 _INLINE_PER_EXTENT: Final = 16
-#: `merge` needs this many slices, each smaller than _MERGED_BYTES. Inline data counts as one for each _INLINE_SLICE_BYTES.
+#: `merge` needs at least this many slices, each smaller than _MERGED_BYTES. Every _INLINE_SLICE_BYTES of inline data count as
+#: one slice.
 _MERGED_MIN: Final = 4
 _MERGED_BYTES: Final = 1 << 20
 _INLINE_SLICE_BYTES: Final = 8 << 10
@@ -111,9 +113,9 @@ def plan(
 def merge(extents: Sequence[SliceExtent], extents_max: int, fixed: Container[int] = ()) -> CompactionPlan | None:
     """Plan to merge the smallest slices of a chunk's last `extents_max` extents. Return None if there are too few.
 
-    A slice is included only if the smaller ones together have half its size. So each copy moves a byte to a slice that is at
-    least 1.5 times as large. This keeps both the number of times that a byte is copied and the number of small slices
-    logarithmic.
+    A slice is included only if all smaller slices together have at least half its size. So each copy moves a byte to a slice
+    that is at least 1.5 times as large. As a result, a byte is copied only a logarithmic number of times, and only a
+    logarithmic number of small slices remain.
     """
     part = extents[-extents_max:]
     elsewhere = {extent.slice for extent in extents[:-extents_max]} | {ZEROS}
@@ -148,7 +150,7 @@ def relief(extents: Sequence[SliceExtent], extents_max: int, fixed: Container[in
     too_many_extents = len(extents) > _CROWDED_EXTENTS
     if not too_many_extents and len({extent.slice for extent in extents}) <= _CROWDED_SLICES:
         return None
-    while extents and extents[-1].slice == ZEROS:  # they may lie beyond the end of the file
+    while extents and extents[-1].slice == ZEROS:  # ignore trailing zeros, which may lie beyond the end of the file
         extents = extents[:-1]
 
     def crowding(candidate: Sequence[SliceExtent]) -> int:
@@ -182,7 +184,7 @@ def _ranges(extents: Iterable[SliceExtent], hole_bytes: int) -> list[Range]:
 
 
 def is_mostly_used(live_bytes: int, size: int) -> bool:
-    """Whether so much of a slice is in use that copying it is not worth the space."""
+    """Return whether so much of a slice is in use that copying it would free too little space."""
     return 4 * live_bytes >= 3 * size
 
 

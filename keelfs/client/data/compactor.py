@@ -36,8 +36,8 @@ _log = get_logger(__name__)
 class Gain(NamedTuple):
     """What a compaction has achieved. `keelfs compact` prints these field names.
 
-    `pieces` is the reduction in the number of extents, and `slices` that in the number of slices with objects. `freed_bytes`
-    are the dead bytes that were freed.
+    `pieces` is by how much the number of extents has dropped. `slices` is by how much the number of slices with objects has
+    dropped. `freed_bytes` counts the dead bytes that were freed.
     """
 
     pieces: int = 0
@@ -77,7 +77,7 @@ class Compactor:
             plan = compaction.plan(
                 chunk_map.extents, self._block_bytes, thresholds, extents_max, chunk_map.owners, chunk_map.classes
             )
-            is_last = plan is None  # merge only once, because a busy log would always have more
+            is_last = plan is None  # Merge only once, because a busy log file would always have more to merge.
             if is_last and thresholds.merges:
                 plan = compaction.merge(chunk_map.extents, extents_max, chunk_map.classes)
             if plan is None:
@@ -102,7 +102,8 @@ class Compactor:
         while True:
             chunk_map = await self._service.read_with_owners(ino, chunk)
             archived = {number for number, name in chunk_map.classes.items() if name in ARCHIVE_CLASSES}
-            # If only archived extents crowd the chunk, the second plan fails with the error that asks for a recall.
+            # Prefer a plan that copies no archived slice. If there is none, include them: the copy then fails with an error
+            # that tells the user to recall the file from the archive.
             plan = compaction.relief(chunk_map.extents, extents_max, archived) or compaction.relief(
                 chunk_map.extents, extents_max
             )
@@ -116,7 +117,8 @@ class Compactor:
                     continue
                 if isinstance(error, Refusal) and error.errno != errno.EAGAIN:
                     raise
-                if extents_max > _EXTENTS_MIN:  # others change the chunk: a smaller part has a better chance
+                # Other writers have changed the chunk. Retry with fewer extents, which are less likely to conflict.
+                if extents_max > _EXTENTS_MIN:
                     extents_max //= 4
                     continue
             return True
@@ -172,8 +174,10 @@ class Compactor:
         *,
         checkable: bool = False,
     ) -> int:
-        """Upload and commit a slice under a new number, and return the commit's count. After a failure its objects are removed,
-        unless the outcome of the commit is unknown."""
+        """Allocate a slice number, call `upload` and `commit` with it, and return the result of `commit`.
+
+        After a failure, the slice's objects are removed, unless the outcome of the commit is unknown.
+        """
         slice_id = await self._service.new_slice_id(checkable=checkable)
         try:
             digests = await upload(slice_id)

@@ -60,7 +60,7 @@ class FileData(Protocol):
 
     @property
     def append_at(self) -> int:
-        """The offset at which to write an append. The commit decides its real offset: after data appended by others."""
+        """The provisional offset for the next append. The commit places the data after anything that other mounts appended."""
 
     def needs_flush_before(self, offset: int, length: int, append: bool) -> bool:
         """Whether to flush before this write, so that appended and other data are not mixed."""
@@ -69,7 +69,10 @@ class FileData(Protocol):
         """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space."""
 
     def growth(self, offset: int, length: int) -> int | None:
-        """Return how many bytes of a range have neither committed nor dirty data. If this is None, call `locate` first."""
+        """Return how many bytes of a range have neither committed nor dirty data.
+
+        Returns None if that is not known yet. In that case, call `locate` and try again.
+        """
 
     async def locate(self, offset: int, length: int) -> None:
         """Find out which parts of a range hold data, in a sparse file."""
@@ -78,8 +81,10 @@ class FileData(Protocol):
         """Read `size` bytes, fewer only at the end of the file. Own writes are visible at once. Damaged data raises EIO."""
 
     def flush(self) -> Awaitable[Attr | None]:
-        """Upload and commit all data that is dirty now. Returns the attributes of the last commit. Raises FsError; an error of
-        a background upload is reported by one flush."""
+        """Upload and commit all data that is dirty now, and return the attributes of the last commit.
+
+        Raises FsError. If a background upload has failed, one flush reports that error.
+        """
 
     def truncate(self, size: int) -> Awaitable[None]:
         """Drop buffered and cached data beyond `size`, wait for running uploads and commits, and set `self.size`.
@@ -91,7 +96,7 @@ class FileData(Protocol):
         """Apply newer attributes. Drops the chunk maps if data_version is not that of this file's own last commit."""
 
     def prime(self, first: ChunkMap) -> None:
-        """Set the map of chunk 0, which Open returned together with the attributes of the last `refresh` (or of `file`)."""
+        """Cache the map of chunk 0. It must belong to the attributes that were last passed to `refresh` or `DataPath.file`."""
 
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         """Find the next data or hole exactly: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
@@ -99,8 +104,8 @@ class FileData(Protocol):
     async def require_online(self, offset: int, length: int) -> None:
         """Read a sample of the range, and raise FsError if it is archived.
 
-        The servers do not always know what is archived: not after a restore, and not if a lifecycle rule of the bucket has
-        moved the objects.
+        Asking the servers is not enough. They may not know what is archived after a restore, or if a lifecycle rule of the
+        bucket has archived the objects.
         """
 
     def relieve(self, offset: int) -> Awaitable[bool]:
@@ -110,8 +115,11 @@ class FileData(Protocol):
         """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
     def stop_commits(self) -> None:
-        """Never commit the dirty data, not even in a running flush: its session has ended, and others may have used the file
-        since. It stays readable until `close`; every flush fails."""
+        """Prevent all further commits of the dirty data, even by a running flush.
+
+        Call this when the session has ended, because other mounts may have used the file since. The data stays readable until
+        `close`, and every flush fails.
+        """
 
     def discard(self) -> Awaitable[object]:
         """Wait for a running commit, then discard all dirty data. The caller must block writes meanwhile."""

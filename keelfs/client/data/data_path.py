@@ -139,7 +139,10 @@ class StoreDataPath:
         return lost
 
     async def store(self) -> int:
-        """Flush all dirty data. Returns how many files failed. Their data stays dirty; a program's next flush reports it."""
+        """Flush all dirty data, and return how many files failed.
+
+        The data of those files stays dirty, and a program's next flush reports the error.
+        """
         flushing = (file.flush() for file in self._files.values() if file.dirty)
         outcomes = await asyncio.gather(*flushing, return_exceptions=True)
         return sum(isinstance(outcome, BaseException) for outcome in outcomes)

@@ -1,8 +1,8 @@
 """Deletes the objects of unreferenced slices: takes slices from the queue, deletes their objects, and reports them as deleted.
 
-The metadata service owns the queue (ARCHITECTURE.md, File data). An assignment expires after a minute. A slice is reported only
-after the store has confirmed that all of its objects are gone. After any error it stays in the queue and is retried later. It
-is harmless if two clients delete the same slice, because numbers are never reused.
+The metadata service owns the queue (ARCHITECTURE.md, File data), and assigns slices to a client for a minute. A slice is
+reported only after the store has confirmed that all of its objects are gone. After any error, the slice stays in the queue and
+is retried later. It is harmless if two clients delete the same slice, because slice numbers are never reused.
 
 There is one task, woken by DeletesWaiting and by a slow poll, and one thread for calls to the store.
 """
@@ -31,8 +31,9 @@ if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
 
 POLL_S: Final = 30.0
-_POLLING: Final = 128  # with more sessions, each one polls less often
-#: Slices in the first batch. Batches double while they are full and quick: each must end before its assignment expires.
+_POLLING: Final = 128  # if the cluster has more sessions than this, each session polls less often
+#: The number of slices in the first batch. The size doubles only after a full batch has finished quickly, because a batch must
+#: finish before its assignment expires.
 BATCH_SLICES: Final = 64
 _BATCH_SLICES_MAX: Final = 1024
 _QUICK_S: Final = 5.0
@@ -132,8 +133,11 @@ class DeleteWorker:
 def delete_slices(
     store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, pending: Sequence[tuple[int, int]]
 ) -> list[int]:
-    """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the store
-    supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
+    """Delete the objects of the `pending` (slice number, size) pairs, and return the slices whose objects are gone.
+
+    All objects are deleted together, in a single call if the store supports that. After a permanent error, the slices are
+    retried one by one, so that one bad object does not block the rest.
+    """
     try:
         if keys := _own_keys(store, objects, block_bytes, owner_id, pending):
             store.delete(keys)

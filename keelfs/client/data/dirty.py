@@ -104,7 +104,7 @@ class DirtyFile:
                 self._close_together(group)
 
     def close_for_write_back(self, limit: int) -> None:
-        """Close all extents for a commit that carries their data (`spills`).
+        """Close all extents for write-back: their commit carries the data, and the journal uploads it later.
 
         This does nothing unless all data is still open, lies within the first `limit` bytes of the file, and would otherwise
         need an object.
@@ -229,7 +229,8 @@ class DirtyFile:
         if extent.length > self._inline_bytes:
             return False
         base = extent.chunk * CHUNK_BYTES
-        # An append that crosses a chunk boundary must be one request, which may lack room for both parts inline.
+        # An extent at the start of a chunk is excluded, because it may be the second part of an append that crosses the chunk
+        # boundary. Both parts must be committed in one request, which may lack room for both as inline data.
         continues = extent.pos > 0 and (extent.appended or base + extent.pos == self.committed_end)
         return continues or base + extent.end <= INLINE_REACH * self._inline_bytes
 

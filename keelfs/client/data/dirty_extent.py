@@ -5,8 +5,9 @@ A pack is created when its extents are closed. Their bytes are joined into one p
 extent keeps a view of its part.
 
 Rules
- - The extents of a pack lie in one chunk, are disjoint and adjacent in the list of closed extents. One request commits them
-   all: between two requests, the metadata service might see all of the pack's data overwritten and have its object deleted.
+ - The extents of a pack lie in one chunk, are disjoint, and are adjacent in the list of closed extents. One request commits
+   them all. With two requests, the metadata service might find all of the pack's committed data overwritten in between, and
+   delete the object that the second request needs.
  - A pack lives as long as any of its extents. The bytes of a truncated extent stay in the object, unused.
  - A pack is uploaded, fails and is retried as a whole.
 """
@@ -22,7 +23,7 @@ from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.objects.block import object_bytes
 
-#: Less than the limit of one commit.
+#: The maximum number of extents in a pack. It is low enough for one commit to hold them all.
 PACK_EXTENTS_MAX: Final = 900
 
 
@@ -36,7 +37,7 @@ class UncopiedWrites:
     block_bytes: int
     parts: tuple[memoryview, ...] = ()
     length: int = 0
-    buffer_bytes: int = 0  # of the objects that the views keep alive
+    buffer_bytes: int = 0  # the total size of the `bytes` objects that the views keep alive
 
     def extended(self, start: int, part: memoryview) -> UncopiedWrites | None:
         """Return this block with `part` appended, or None if the part must be copied now.
@@ -66,20 +67,22 @@ class DirtyExtent:
     block_bytes: int
     appended: bool = False
     use: int = 0  # less than `length` if a truncation has cut frozen bytes
-    write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
+    # The commit carries the data, whatever its size, and the mount's journal stores it later (keelfs/client/lease/packer.py).
+    write_back: bool = False
     blocks: list[bytearray | memoryview | UncopiedWrites | None] = field(default_factory=list)  # None: uploaded
     length: int = 0  # of all its blocks
     frozen: int = 0  # bytes from the start that cannot change any more
     gone: bool = False  # committed or discarded: nothing is left to do
     pack: Pack | None = None
-    off: int = 0  # of the first byte in the carrier's slice
+    off: int = 0  # the offset of the extent's first byte in its slice
     slice: int = 0  # 0: no number yet
     unsure: bool = False  # the outcome of a commit is unknown: the objects may be needed
     uploads: list[asyncio.Task[None]] = field(default_factory=list)
     failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
     error: FsError | None = None
     digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
-    storage_class: str | None = None  # of its own slice; None until the first upload that is large enough
+    # The storage class of the extent's own slice. It is None until a block of at least CLASS_BYTES_MIN is uploaded.
+    storage_class: str | None = None
 
     def put(self, offset: int, data: memoryview) -> int:
         """Write `data` at `offset`, which must be unfrozen and at most `length`. Return the growth of memory use in bytes."""
@@ -99,7 +102,7 @@ class DirtyExtent:
         return grown
 
     def _is_likely_to_fill(self, number: int, length: int) -> bool:
-        """Whether a block follows a full one, or is a quarter full with `length` bytes."""
+        """Return whether a block will probably fill up: it follows a full block, or `length` is at least a quarter block."""
         return number > 0 or 4 * length >= self.block_bytes
 
     def _append_without_copy(self, number: int, start: int, part: memoryview) -> bool:
@@ -124,7 +127,11 @@ class DirtyExtent:
         return filter(None, map(self.block, range(len(self.blocks))))
 
     def _put_in_block(self, number: int, start: int, part: memoryview) -> None:
-        """Copy data into a block. The block grows until it is likely to fill, then moves to a buffer that fits its object."""
+        """Copy data into a block.
+
+        A block starts as a growing bytearray. Once it is likely to fill up, it is copied to a buffer that is large enough for
+        the whole encoded object.
+        """
         block, end = self.block(number), start + len(part)
         assert block is not None
         if type(block) is bytearray:
@@ -156,13 +163,13 @@ class DirtyExtent:
         return len(block) if type(block) is bytearray else self.block_bytes
 
     def backing(self, number: int) -> memoryview | None:
-        """A block's buffer, if that has room for a trailer."""
+        """Return the buffer that underlies a block, if it has room for the object's trailer. Otherwise return None."""
         block = self.blocks[number]
         return memoryview(block.obj) if type(block) is memoryview else None
 
     @property
     def unfrozen_bytes(self) -> int:
-        """The memory of the blocks that no upload has taken over."""
+        """The bytes of memory in the blocks that have not been frozen for upload."""
         return sum(map(self.memory_bytes, range(-(-self.frozen // self.block_bytes), len(self.blocks))))
 
     def uploaded(self, number: int) -> None:
@@ -170,7 +177,7 @@ class DirtyExtent:
 
     @property
     def carrier(self) -> Carrier:
-        """The object that is uploaded for this extent and has the slice number: the extent itself or its pack."""
+        """The extent's pack, or the extent itself if it is in no pack. The carrier is uploaded, and has the slice number."""
         return self if self.pack is None else self.pack
 
     @property
@@ -230,7 +237,7 @@ class Pack:
         return all(extent.gone for extent in self.extents)
 
     def memory_bytes(self, number: int) -> int:
-        """Return the bytes of memory charged for the pack, which equal those that its extents took. `number` is always 0."""
+        """Return the bytes of memory charged for the pack: as many as its extents took before packing. `number` is always 0."""
         return 0 if self.blocks[number] is None else self._held
 
     def backing(self, number: int) -> None:

@@ -1,4 +1,7 @@
-"""The contents of a file whose changes the servers have refused, as a list of the sources from which they can still be read."""
+"""A *draft* describes the contents of a file after the servers have refused its changes.
+
+It lists the file's byte ranges, each with a function that can still read the range.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from keelfs.objects.object_store import ObjectStoreError
 class DraftPiece(NamedTuple):
     """The bytes from `start` to `end` of a file.
 
-    `read(off, length)` returns the first `length` of them. `is_own` is true if this mount has written them.
+    To get the first `length` bytes, call `piece.read(piece.off, length)`. `is_own` is true if this mount has written the bytes.
     """
 
     start: int
@@ -93,7 +96,7 @@ class Draft:
 
     @property
     def reason(self) -> str:
-        """The text of `why`, plus how the copy differs from the file that its program wrote."""
+        """The reason for the refusal (`why`), plus a note if the saved copy differs from what the program wrote."""
         own_bytes = sum(piece.end - piece.start for piece in self.pieces if piece.is_own)
         if self.is_torn or (self.lacks_base and own_bytes < self.size):
             return f"{self.why}; the copy is incomplete, and has zeros for the bytes that could not be read"

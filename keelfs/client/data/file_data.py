@@ -2,11 +2,12 @@
 
 The size is the end of the committed data (committed.py) or of the dirty data, whichever is larger.
 
-Appended data starts at the end of the committed data, which other mounts may move. It gets its position with the commit. So it
-is flushed before it is read: otherwise a reader could get it twice, and miss what another mount has appended before it.
+Appended data starts at the end of the committed data, but other mounts may extend the file meanwhile. Only the commit fixes the
+real offset. So appended data is flushed before it is read. Otherwise a reader could get it twice, and miss what another mount
+has appended first.
 
-Most new files are small, written in order, and closed. Under a lease, such a file only fills a buffer (`_small`), which its
-flush commits at once. Anything else uses `_writer`, which is created then and takes the buffer over.
+Most new files are small, written in order, and closed. Under a lease, the writes to such a file only fill a buffer (`_small`),
+and a flush commits that buffer immediately. Any other use of the file creates `_writer`, which takes the buffer over.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class StoredFile:
     ) -> None:
         fields = attr.fields
         self.ino = fields.ino
-        self.parent = fields.parent  # when it was opened; 0 if it has several names
+        self.parent = fields.parent  # the file's directory at the time of the open; 0 if the file has several names
         self._committed = CommittedData(self.ino, service, fields.data_version, fields.size, data_bytes_of(attr))
         self._hooks = hooks
         self._log = None if hooks.log is None else hooks.log(self.ino)
@@ -70,7 +71,7 @@ class StoredFile:
         self._settings = settings
         self._transfers = transfers
         self._budget = FileBudget(transfers.budget)
-        self._reader: Reader | None = None  # many files are only written
+        self._reader: Reader | None = None  # created at the first read, because many files are only written
 
     @cached_property
     def _writer(self) -> Writer:
@@ -257,7 +258,8 @@ class StoredFile:
     async def truncate(self, size: int) -> None:
         tail = self._writer.dirty.tail
         if tail is not None and size > min(tail, self._committed.size):
-            await self.flush()  # how much appended data is left depends on its real offset
+            # Commit appended data first, because its real offset decides how much of it survives the truncation.
+            await self.flush()
         await self._writer.cut(size)
         self._committed.cut(size)
 
@@ -308,7 +310,7 @@ class StoredFile:
             chunk, pos = divmod(offset, CHUNK_BYTES)
             if chunk * CHUNK_BYTES < self._committed.size and self._committed.get(chunk) is None:
                 await self._committed.load(chunk, chunk + 63)
-                continue  # anything may have changed
+                continue  # check again, because the file may have changed during the wait
             end = min(CHUNK_BYTES, self.size - chunk * CHUNK_BYTES)
             for start, is_data in _data_and_holes(self._committed, self._writer.dirty, chunk, pos, end):
                 if is_data == want_data:
@@ -329,7 +331,8 @@ class StoredFile:
     def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:
         is_append = moved or slices[0].chunk * CHUNK_BYTES + slices[0].pos == self._committed.size
         replaced = sum([new.length for new in slices]) - self._committed.apply_commit(attr)
-        self._hooks.committed(attr, slices, 0 if is_append else max(replaced, 0), moved)  # `replaced` is rounded
+        # `replaced` is inexact, because allocated sizes are rounded. So report 0 for an append, and never less than 0.
+        self._hooks.committed(attr, slices, 0 if is_append else max(replaced, 0), moved)
 
 
 def _data_and_holes(committed: CommittedData, dirty: DirtyFile, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:

@@ -1,7 +1,7 @@
 """The data keys that one process has unwrapped, and the codec that uses them. It follows the volume's settings.
 
-A process that was given a key never writes plain data, whatever the metadata service says. It reads its source again when it
-meets a new data key, because the volume key may have been rotated.
+A process that was given a key never writes unencrypted data, whatever the metadata service says. When the process encounters a
+new data key, it reads the volume key from its KeySource again, because that key may have been rotated.
 """
 
 from __future__ import annotations
@@ -115,16 +115,20 @@ class Keyring:
 
 
 async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
-    """The keyring of a client's volume. It follows the settings at each attach. Raises KeyUnusable."""
+    """Return the unlocked keyring of a client's volume. Raises KeyUnusable.
+
+    The keyring applies the volume's current settings whenever the client attaches again.
+    """
     keyring, cluster = Keyring(meta.settings, source), meta.attachment.cluster
 
     def follow(attachment: Attachment) -> None:
         nonlocal cluster
-        # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
+        # Accept older keys from a restored or promoted cluster, which may never have had the newest key. Such a cluster does
+        # not know the slice numbers that were allocated to this mount either.
         keyring.follow(attachment.settings, may_go_back=not meta.session_id or attachment.cluster != cluster)
         cluster = attachment.cluster
-        # Skip old slice numbers, so that new data gets the newest key, and is not refused when a move to another store
-        # completes.
+        # Skip old slice numbers. Data written under them would get an older key, or be refused once the volume has finished
+        # moving to another object store.
         meta.slice_ids.skip_to(max(keyring.first_slice, attachment.settings.store_since))
 
     meta.events.attached.subscribe(follow)

@@ -1,4 +1,5 @@
-"""Reads the volume's ownership records while a client may write, and reports a foreign one to the leader.
+"""Checks the ownership records in the object store while a client may write. If the volume's objects have another owner, the
+client reports that to the leader.
 
 The leader then refuses this client's changes (metaserver/data/store_watch.py). The leader also reads the records itself, but
 may lack the store's credentials. If the store does not answer or has no record, the last result stands.
@@ -22,7 +23,7 @@ from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
 
 INTERVAL_S: Final = 15.0
-#: A report is repeated this often, because a new leader does not know it.
+#: The interval at which a foreign owner is reported again, because a new leader has not seen the earlier reports.
 REPORTING_S: Final = 2.0
 
 _log = get_logger(__name__)
@@ -53,12 +54,13 @@ async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None
                 volume=foreign.name,
             )
         if foreign is not None or previous is not None:
-            with contextlib.suppress(FsError):  # the session has ended, and its report with it
+            with contextlib.suppress(FsError):  # if the session has ended, its report no longer applies
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
 
 
 def read_owners(store: VolumeStore, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
     try:
-        return ownership.owners(store.primary(), prefixes, owner_id)  # a previous store may name a previous owner
+        # Read only the current store, because the volume's previous store may still name a previous owner.
+        return ownership.owners(store.primary(), prefixes, owner_id)
     except (ObjectStoreError, FsError):
         return []

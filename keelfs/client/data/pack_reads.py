@@ -1,4 +1,4 @@
-"""Decides whether the reader of a small file gets its whole pack, whose other files may never be read. Pure logic: no I/O.
+"""Decides whether to fetch a whole pack for one small file, although the other files may never be read. Pure logic: no I/O.
 
 A program that reads a tree stays in a few packs, and soon needs their other files. A program that reads shuffled samples is
 *scattered* over many packs, and returns to one only by chance.
@@ -14,7 +14,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.tier import BlockSpan
 
 _RECENT_FETCHES: Final = 32
-#: Reads are scattered if the recent fetches have left more packs than this incomplete.
+#: Reads count as scattered if more than this many packs were recently fetched only in part.
 _INCOMPLETE_MAX: Final = 8
 #: Unless reads are scattered, a pack is fetched whole after this many recent fetches of its files.
 _RANGED_MAX: Final = 3

@@ -119,7 +119,10 @@ class PresignedStore:
         raise failure or ObjectMissing(key)
 
     def _refused(self, urls: Urls, error: ObjectDenied) -> ObjectStoreError:
-        """Mark URLs as refused, and return an error that causes a retry: they may have expired, or the keys may be new."""
+        """Mark the URLs as refused, and return an error that causes a retry with new URLs.
+
+        The old URLs may have expired, or the store's access keys may have changed.
+        """
         urls.is_refused = True
         message = f"{error}; check the keys and the clock of the metadata server"
         return ObjectStoreError(message, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(message)

@@ -3,8 +3,8 @@
 The kernel does its own read-ahead, and splits and reorders the requests of programs. So a stream is recognized within a
 tolerance. Several programs may read one file at once.
 
-All streams of a process share one amount of memory. A stream fetches only what it has room for, so nothing is dropped before it
-is read. Its window grows only while its reads have to wait. With little memory, it fetches parts of blocks.
+All streams of a process share one memory budget. A stream fetches only what it has room for, so nothing is evicted before it is
+read. A stream's read-ahead window grows only while its reads have to wait. If memory is short, streams fetch parts of blocks.
 
 Threads often divide a file among themselves. So a stream does not fetch ahead beyond the offset at which another one began.
 """
@@ -25,7 +25,7 @@ _TOLERANCE_SHIFT: Final = 21  # a read within 2 MiB of a stream's `next` belongs
 _UNIT_MIN: Final = 256 << 10
 #: Read-ahead is at most this multiple of what the stream has read, so a program that stops early wastes little.
 _AHEAD_FACTOR: Final = 4
-#: A stream that has not advanced for this long gives up its share.
+#: A stream that has not advanced for this long loses its share of the memory.
 _IDLE_S: Final = 10.0
 
 
@@ -36,8 +36,8 @@ class ReadStream:
     began: int
     next: int  # the end of the furthest read
     continued: int = 0  # how much it has read after its first request
-    planned_at: int = 0  # `next` at the last plan
-    plan_at: int = 0  # when `next` gets here, it needs a new plan
+    planned_at: int = 0  # the value of `next` at the last call of ReadAhead.plan
+    plan_at: int = 0  # ReadAhead.plan must be called again when `next` reaches this offset
     fetched_to: int = 0  # fetches have been started up to here
     window: int = 0  # how far beyond `next` it may fetch
     unit: int = 0  # it fetches aligned pieces of this size
@@ -50,7 +50,7 @@ class Streams:
 
     def __init__(self) -> None:
         self._by_position: BoundedMap[int, ReadStream] = BoundedMap(_STREAMS_MAX)
-        self._beginnings: list[int] = []  # of the streams that have continued; sorted
+        self._beginnings: list[int] = []  # the sorted start offsets of the streams that have proved sequential
 
     def note(self, offset: int, size: int) -> ReadStream | None:
         """Record a read. Returns the stream that it belongs to, or None if it looks random."""
@@ -110,7 +110,8 @@ class ReadAhead:
         The caller rounds the range up to `stream.unit`. `offset` is that of the stream's last read, and `waits` is true if that
         read cannot be answered at once. `stop` comes from Streams.stop_of.
         """
-        if stream.next >= stop:  # also the only read of a small file
+        # Nothing is left to prefetch. This includes a small file that is read in a single request.
+        if stream.next >= stop:
             self.end((stream,))
             stream.unit = stream.unit or self._block_bytes
             return stop, stop
@@ -123,7 +124,7 @@ class ReadAhead:
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)
         window = min(window, max(share - unit, unit), max(self._window_max // parts, 2 * unit))
-        # Its reservation shrinks only as it consumes what was prefetched.
+        # The stream's reserved memory shrinks only as fast as the stream consumes what was prefetched.
         reserved = min(max(window + unit, stream.reserved - (stream.next - stream.planned_at)), stop - offset)
         self._reserved += reserved - stream.reserved
         start = max(stream.fetched_to, offset) if stream.fetched_to else offset - offset % unit

@@ -1,9 +1,9 @@
 """The read path: this mount's dirty data first, then committed data from the nearest tier that has its blocks.
 
-A read is laid out in one step without waiting: dirty bytes are copied, holes become zeros, inline data comes from the chunk
-map, and blocks from memory. If nothing is missing, the read is answered at once. Otherwise it waits for the
+A read is first *laid out*, in one step and without waiting: dirty bytes are copied, holes become zeros, inline data comes from
+the chunk map, and blocks come from memory. If nothing is missing, the read is answered at once. Otherwise it waits for the
 missing blocks. Blocks are immutable, so the answer is the file's contents at one moment, whatever happens to the file
-meanwhile. If a chunk map is not known, it is fetched first, and the read is laid out again.
+meanwhile. If a chunk map is not known, the map is fetched first, and the read is laid out again.
 
 A missing object usually means that the map is outdated: the data was overwritten or compacted, and the objects were deleted.
 The map is then fetched again. If the new map still refers to the object, the error is EIO.
@@ -38,8 +38,8 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
 _SEGMENTS_MAX: Final = 4
-#: A read of at least this size fetches whole blocks even at its ends, because adjacent reads will need the rest. The kernel's
-#: reads are always shorter.
+#: A read of at least this size fetches its first and last blocks in full, because adjacent reads will need the rest. Reads from
+#: the kernel are always shorter than this.
 _LONG_BYTES: Final = 4 << 20
 #: Small ELF files are prefetched whole. They are mapped and read by page faults, each of which would wait for its own block.
 _ELF: Final = b"\x7fELF"
@@ -55,7 +55,7 @@ class _Missing(NamedTuple):
     start: int
     length: int
     packed: SliceExtent | None  # the extent that it is part of, if the block is a pack of small files
-    place: FilePosition | None  # of its first byte; None for dirty data
+    place: FilePosition | None  # the file position of the range's first byte; None for dirty data
 
 
 class _MapUnknown(Exception):
@@ -148,7 +148,7 @@ class Reader:
                     self._archived_reads.note(self._ino)
                 raise
             if stream is not None and not offset and filled[0][:4] == _ELF and (end := self._stored.size) <= _ELF_BYTES_MAX:
-                stream.window = stream.continued = end  # as if it had earned that much read-ahead
+                stream.window = stream.continued = end  # allow read-ahead over the whole file
                 self._prefetch(stream, offset, waits=False)
             return filled
 
@@ -256,11 +256,16 @@ class Reader:
                 parts.append(_Missing(ref, start, amount, extent if self._is_packed(extent) else None, place))
 
     def _is_packed(self, extent: SliceExtent) -> bool:
-        """Whether the extent is in one block that mostly holds other data than this file's."""
+        """Return whether the extent seems to be in a pack: its slice is a single block, more than twice as large as
+        the file.
+        """
         return 2 * self._stored.size < extent.size <= self._block_bytes
 
     def _add_dirty(self, parts: list[Buffer | _Missing], dirty: DirtyExtent, off: int, length: int) -> None:
-        """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
+        """Append a range of dirty data to `parts`.
+
+        Data in memory is copied, because the next write may change it. Data that is already uploaded is read from the store.
+        """
         for number, start, amount, _ in block_ranges(dirty.length, off, length, self._block_bytes):
             block = dirty.block(number)
             if block is None:
@@ -288,7 +293,7 @@ class Reader:
                     self._source.prefetch(BlockRef(extent.slice, number, size), span, place)
 
     async def _map_ahead(self, chunk: int) -> None:
-        with contextlib.suppress(FsError):  # the read that needs the map reports it
+        with contextlib.suppress(FsError):  # a later read that needs the map will report the error
             await self._stored.load(chunk, chunk)
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
 
 _PACKS_AT_ONCE: Final = 8
-#: Threads for requests that have lost a race, and for encoding while the store hangs.
+#: Extra threads for hedged requests that have lost their race but still run, and for encoding blocks while the store hangs.
 _SPARE_THREADS: Final = 16
 
 
@@ -36,7 +36,8 @@ class Transfers:
     """The components that move a volume's blocks.
 
     `missed` is called for each fetch that the disk cache cannot answer. `workers` replaces all thread pools except the cache's.
-    For an attached volume, `shares` is the Transfers of the client's first volume, whose memory and rate limits it shares.
+    For a volume that is attached at a junction, pass the Transfers of the client's first volume as `shares`. Both then use the
+    same memory and rate limits.
     """
 
     def __init__(
@@ -59,7 +60,8 @@ class Transfers:
         up = FairPace(settings.store.upload_bytes_per_s, clock)
         memory = BlockMemory(settings.buffer_bytes)
         dirty_bytes_max = settings.dirty_bytes_max
-        if group is not None:  # share the limits within which the group already serves other members
+        # The cache group already has limits on downloads and memory, for serving other members. Use the same limits.
+        if group is not None:
             down, memory = group.download, group.memory.whole
             dirty_bytes_max = min(dirty_bytes_max, settings.buffer_bytes - group.memory.limit_bytes)
         if shares is not None:
@@ -95,7 +97,7 @@ class Transfers:
             for name, at_once in (("upload", settings.requests_max // 2), ("pack", _PACKS_AT_ONCE))
         )
 
-        # Compaction has its own turns and memory, so that it does not disturb readers and writers.
+        # Compaction has its own request slots and memory, so that it does not disturb readers and writers.
         own_memory = BlockMemory(6 * settings.block_bytes)
         tier = StoreTier(store, settings, requests("compact", 1, down), urls)
         self._compaction_disk = None if cache is None else DiskTier(cache, tier, settings, own_memory, clock)
@@ -112,7 +114,7 @@ class Transfers:
             requests.workers.close()
 
     def faults(self) -> MountReport:
-        """The fields of a mount's report that name faults, and are not among the `stats`."""
+        """Return a mount report with only the fields about faults that `stats` does not cover."""
         return MountReport(
             failing_members=self._group.peers.failing_members() if self._group else "",
             cache_disks_damaged=self._cache.disks_damaged if self._cache else 0,

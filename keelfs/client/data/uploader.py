@@ -150,7 +150,8 @@ class Uploader:
             nonlocal encoded
             if encoded is None:
                 await stack.enter_async_context(self._encoded_turns.turn())
-                if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:  # only a thread may read a new key
+                # Encrypted blocks always go to a thread, because reading a new key could block the event loop.
+                if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:
                     encoded = self._encode(ref, payload, backing)  # faster than a round trip to a thread
                 else:
                     encoded = await self._requests.workers.run(self._encode, ref, payload, backing)
@@ -164,7 +165,7 @@ class Uploader:
 
     async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded, storage_class: str) -> Encoded:
         """Make one attempt to upload a block, and return the object that the store has. Raises ObjectStoreError."""
-        if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
+        if self._urls is not None and self._urls.is_used:  # a presigned URL is valid for only one object length
             await self._urls.for_writing(ref, len(encoded.data), storage_class)
         return await self._requests.send(partial(self._put, key, ref, payload, encoded, storage_class), len(encoded.data))
 
@@ -182,6 +183,6 @@ class Uploader:
             block_id = BlockId(self._settings.uuid, *ref)
             if not self._settings.codec.holds(exists.contents, block_id, payload):
                 raise
-            self._store.put(key, (exists.contents,))  # a second store may still lack it
+            self._store.put(key, (exists.contents,))  # put it again, because the volume's second store may lack it
             return Encoded(exists.contents, prove(exists.contents, block_id))
         return encoded

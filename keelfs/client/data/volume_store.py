@@ -51,7 +51,8 @@ class VolumeStore:
         self._former: list[ObjectStore] = []
         self._lock = threading.Lock()
         self.sources = Sources(settings.sources)
-        self._references: BoundedMap[str, Reference] = BoundedMap(_REFERENCES_MAX)  # of blocks that were read in ranges
+        # The cached references of blocks that were read in ranges, by object key.
+        self._references: BoundedMap[str, Reference] = BoundedMap(_REFERENCES_MAX)
 
     def follow(self, settings: VolumeSettings) -> None:
         """Use these settings from now on. Never blocks."""
@@ -90,14 +91,17 @@ class VolumeStore:
         self._timed("put", lambda: self._store().put(key, parts))
 
     def put_in_class(self, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
-        """Upload into a class (see ClassUploads). A presigned URL has its class already."""
+        """Upload an object into a storage class (see ClassUploads). With presigned URLs, the URL determines the class."""
         self._timed("put", lambda: put_in_class(self._store(), key, parts, storage_class))
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
 
     def _get(self, key: str, offset: int, length: int | None) -> Buffer:
-        """Get an object, and fall back to the former store. A mount that has missed a move needs this to set files aside."""
+        """Get an object from the current store, or from the former store if it is missing.
+
+        A mount needs this fallback to set files aside if it has missed the volume's move to another store.
+        """
         try:
             return self._store().get(key, offset, length)
         except ObjectMissing:

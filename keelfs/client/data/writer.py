@@ -2,14 +2,14 @@
 
 Rules
  - A write returns as soon as its data is in the block that will be uploaded. A full block is uploaded at once.
- - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes
-   the dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on
-   top, and `flush` does not wait for it.
+ - A slice is committed only after all of its blocks are durable. Extents that share a slice are committed in one request.
+   `flush` closes the dirty extents, waits for their uploads, and commits them in the order of writing. Data written meanwhile
+   goes to new extents, for which that flush does not wait.
  - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
  - Appended data is committed last, in the order of writing and as an append: the metadata service decides its offset when it
    orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.
- - Commits of one file are made one after the other, and the answer to each is always awaited. After success its extents are
-   dropped in the same step as the chunk maps, so that a read finds every byte in one of the two.
+ - Commits of one file are made one after the other, and the answer to each is always awaited. After a successful commit, its
+   dirty extents and the cached chunk maps are dropped in one step. Otherwise a read could find the new bytes in neither.
  - A commit that is too much work for the metadata service is split. If a chunk has reached its limits, it is compacted first.
  - Objects are deleted only if certainly no file refers to them: they were never part of a commit, or it was refused. If the
    answer was lost, they are left for `keelfs gc`.
@@ -50,7 +50,8 @@ if TYPE_CHECKING:
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
-#: How often a commit is tried again after making room for it. Other mounts may take that space.
+#: How often a commit is retried after compacting a full chunk. One retry is not enough, because other mounts may fill the chunk
+#: again.
 RELIEFS_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -122,7 +123,7 @@ class Writer:
         directory: int = 0,
     ) -> None:
         self.log = log
-        self._directory = directory  # whose policy gives the storage class
+        self._directory = directory  # this directory's policy determines the storage class
         self._ino = ino
         self._service = service
         self._uploader = uploader
@@ -182,7 +183,8 @@ class Writer:
         self._retry_failed_uploads(extents)
         if self.has_uploads:
             await _wait_for_uploads(_carriers(extents))
-        # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
+        # Shield the commit, so that its answer is processed even if the caller is interrupted. Otherwise the data would be
+        # committed twice.
         return await eager.shielded(self._commit(extents, mark))
 
     async def cut(self, size: int) -> None:
@@ -235,20 +237,22 @@ class Writer:
                 carrier.uploads.append(loop.create_task(self._upload(carrier, number)))
 
     async def _upload(self, carrier: Carrier, number: int) -> None:
-        USER.set(self._budget.user)  # a timer or another user may have begun the flush
+        # Charge the upload to the file's writer, even if a timer or another user has started the flush.
+        USER.set(self._budget.user)
         size = carrier.memory_bytes(number)
         try:
             if not carrier.slice:
                 await self._assign_slice_id(carrier)
             carrier.digests[number] = await self._put(carrier, number)
             carrier.uploaded(number)
-        except Exception as error:  # a flush would wait forever for a block that is neither uploaded nor failed
+        # Catch every error, because a flush would wait forever for a block that is neither uploaded nor marked as failed.
+        except Exception as error:
             if not carrier.gone:
                 carrier.failed.append(number)
                 carrier.error = upload_failure(error)
                 self._failed = True
         finally:
-            # Failed data leaves the budget too: it must not stop the writers of other files.
+            # Release the budget even if the upload has failed. Otherwise this data could block the writers of other files.
             self._budget.whole.uploading -= size
             self._budget.give(size)
             if self._failed:
@@ -263,7 +267,8 @@ class Writer:
             joined: memoryview = await self._uploader.workers.run(payload.joined)
             payload = carrier.blocks[number] = joined
         put = partial(self._uploader.put, carrier.slice, number, payload, lambda: carrier.gone, carrier.backing(number))
-        if len(payload) < CLASS_BYTES_MIN or not isinstance(carrier, DirtyExtent):  # compaction soon replaces a pack
+        # Small blocks use the default class. So do packs, because compaction soon replaces them.
+        if len(payload) < CLASS_BYTES_MIN or not isinstance(carrier, DirtyExtent):
             return await put()
         if carrier.storage_class is None:
             carrier.storage_class = await classes.of(self._directory)
@@ -273,15 +278,16 @@ class Writer:
         except FsError as error:
             if not storage_class or not isinstance(error.__cause__, ObjectStoreError) or error.__cause__.transient:
                 raise
-        digest = await put()  # a wrong policy must not lose data
+        # The store has refused the class. Fall back to the default class, because a wrong policy must not lose data.
+        digest = await put()
         carrier.storage_class = ""
         classes.refused(storage_class)
         return digest
 
     async def _assign_slice_id(self, carrier: Carrier) -> None:
-        """Give the carrier its slice number."""
+        """Assign a slice number to the carrier: the extent or pack that is stored as one slice."""
         slice_id = await self._service.new_slice_id()
-        if carrier.slice:  # another block of the extent was faster
+        if carrier.slice:  # the upload of another block has assigned a number meanwhile
             self._service.settled(slice_id)
         else:
             carrier.slice = slice_id
@@ -305,7 +311,10 @@ class Writer:
         raise AssertionError("failing without a failed upload")
 
     async def _wait_for_buffer(self) -> None:
-        """Wait for buffer space. The write has taken effect, so a failed upload is left for the next write or flush."""
+        """Wait for buffer space.
+
+        The write has already taken effect, so a failed upload is not raised here. The next write or flush reports it.
+        """
         while self._budget.over and not self._failed:
             if self._budget.whole.needs_flush:
                 self._hooks.buffer_full()
@@ -331,7 +340,7 @@ class Writer:
     # commits
 
     async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
-        """Commit these extents once they are uploaded. `mark` is the log's mark from when they were closed."""
+        """Commit these extents once they are uploaded. `mark` is the write log's position at the time they were closed."""
         async with self._committing:
             remaining = [extent for extent in extents if not extent.gone]
             if len(remaining) == 1 and remaining[0].is_inline:  # a small file, the most frequent case
@@ -367,7 +376,8 @@ class Writer:
             except Refusal as refusal:
                 if refusal.errno in (errno.E2BIG, errno.EFBIG) and not append and batch[0].chunk != batch[-1].chunk:
                     break
-                # Another mount may just have made room, so the first EFBIG is not final.
+                # Retry the first EFBIG even if there is nothing to compact, because another mount may just have compacted the
+                # chunk.
                 is_first = refusal.errno == errno.EFBIG and retries_left == RELIEFS_MAX
                 if not retries_left or not (await self._remedy(refusal.errno, batch, append=append) or is_first):
                     raise
@@ -388,7 +398,7 @@ class Writer:
         if error_number != errno.EFBIG:
             return False
         offset = batch[0].chunk * CHUNK_BYTES
-        if append:  # other mounts may have moved the end
+        if append:  # ask for the file's real end, because other mounts may have changed its size
             offset = (await self._service.read(self._ino, batch[0].chunk, 1))[0].fields.size
         return await self._hooks.relieve(offset)
 
@@ -450,9 +460,10 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     for carrier, group in groupby(extents, key=attrgetter("carrier")):
         carrier_extents = list(group)
         size = sum(extent.use for extent in carrier_extents if extent.is_inline and not extent.write_back)
-        size += len(carrier.digests) * DIGEST_BYTES  # they take space in the request, too
+        size += len(carrier.digests) * DIGEST_BYTES  # digests also take space in the request
         is_full = len(batch) + len(carrier_extents) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
-        # One append may have crossed the end of a chunk. The log needs it in one commit.
+        # Do not split the batch where appended data starts a new chunk. A single append may have crossed that boundary, and the
+        # write log needs each append in one commit.
         is_full = is_full and not (carrier_extents[0].appended and not carrier_extents[0].pos)
         if batch and (is_full or batch[0].write_back != carrier_extents[0].write_back):
             yield batch

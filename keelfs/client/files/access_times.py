@@ -7,8 +7,8 @@ Under `relatime` a read counts when the access time is not later than the last c
 for files with the noatime flag (chattr +A). Programs on this mount see the new time at once, because the cached attributes are
 updated. Other mounts see it when they ask again.
 
-Reads from the kernel's page cache are invisible here. So the first READ after an open counts, or the open itself when the
-kernel has kept its pages. A program that opens such a file without reading it changes the access time, too.
+The mount does not see reads that the kernel serves from its page cache. So it counts the first READ after an open. If the
+kernel has kept the file's pages, it counts the open itself, even if the program then reads nothing.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ NOATIME: Final = "noatime"
 #: The interval between reports of access times, and the longest interval between reports for the use map.
 BATCH_S: Final = 1.0
 USES_S: Final = 60.0
-#: How long an unmount waits for the service to accept the last reads.
+#: How long an unmount waits for the service to accept the last reports of reads.
 CLOSE_S: Final = 5.0
 
 _log = get_logger(__name__)
@@ -116,7 +116,10 @@ class AccessTimes:
         self.note_use(file.ino)
 
     def schedule_uses(self) -> None:
-        """Set the alarm for the next report. The delay is random, because the nodes of a job read the same files together."""
+        """Set the alarm for the next report to the use map.
+
+        The delay is random, because the machines of a job read the same files together, and would otherwise all report at once.
+        """
         now_s = asyncio.get_running_loop().time()
         if self._uses_due_s is None:
             self._uses_due_s = now_s + CHANCE.uniform(USES_S * 0.75, USES_S)

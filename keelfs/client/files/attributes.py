@@ -3,8 +3,9 @@
 While the metadata service is unreachable, the root's attributes and statfs are answered from memory. Otherwise df(1), and every
 program that looks at all mounts of the machine, would hang.
 
-Attributes include data that was written here and is not stored yet. Storing it does not undo later changes: a commit carries
-the time of the write, or the one that utimens has set since. Changes that a commit cannot carry are made after it.
+Attributes reflect this mount's dirty data. Committing that data must not undo later changes of the attributes. So a commit
+carries the time of the write, or the mtime that utimens has set since. Changes that a commit cannot carry are sent after the
+commit.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ T = TypeVar("T")
 _SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
 _TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
 _BOTH_NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
-_OWNER_CHECKS_MAX: Final = 5  # for one change, while other mounts keep changing the owner or the group
+# How often one change is checked and sent, if other mounts keep changing the file's owner or group.
+_OWNER_CHECKS_MAX: Final = 5
 
 BLOCK_BYTES: Final = 4096
 #: What statfs reports for a volume without a limit: 1 PiB, and 2^32 files more than exist.
@@ -66,7 +68,8 @@ _STATFS_S: Final = 1.0
 _STATFS_MAX: Final = 100
 _CUT_OFF_S: Final = 1.0  # wait this long for the service before answering from memory
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.")  # xattr(7)
-#: The server computes these for every directory (docs/reference/filesystem.md); any change below changes them.
+#: The prefixes of attributes that the server computes for every directory (docs/reference/filesystem.md). They are not cached,
+#: because any change below the directory affects them.
 _VIRTUAL: Final = (b"keel.", ANY_JUNCTIONS)
 _TRUSTED: Final = b"trusted."
 _CAPABILITY: Final = b"security.capability"
@@ -139,8 +142,8 @@ class Attributes:
         """Return the attributes of a removed directory, for programs that have it open or as their working directory.
 
         If the kernel may still resolve the old name to this directory, the first request raises `error`, which makes the kernel
-        look the name up again. A program that uses the name then gets the inode that has it now. A program inside the removed
-        directory repeats the request, and gets the attributes.
+        look the name up again. A program that uses the name then gets the inode that now has that name. A program inside the
+        removed directory repeats the request, and gets the attributes.
         """
         last = self._attrs.former.get(ino)
         if last is None:
@@ -154,9 +157,10 @@ class Attributes:
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
         """Change attributes.
 
-        An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
-        flag for clearing them. Only the owner or root may make this change, and the kernel leaves the check to us. For other
-        callers it is ignored instead of refused, because the two cases look the same and the write must proceed.
+        A request that names no attribute clears setuid and setgid. The kernel sends one for chown(path, -1, -1), and also
+        before a write. Only the owner or root may make this change, and the kernel leaves that check to us. For other callers,
+        the request is ignored instead of refused, because the two cases look the same and a write must proceed. The write
+        carries its own flag for clearing these bits.
         """
         valid = changes.valid & _SENT
         if not valid:
@@ -169,7 +173,8 @@ class Attributes:
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
         change.cred.CopyFrom(cred_of(caller))
         if valid & FATTR_SIZE:
-            self._cache.handles.require_unfenced(fh or 0)  # after a takeover, the file may not be open here
+            # Check the handle here, because after a takeover the file may not be among this process's open files.
+            self._cache.handles.require_unfenced(fh or 0)
             change.size = changes.size
         if changes.atime_ns or changes.mtime_ns or changes.ctime_ns:
             change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
@@ -268,8 +273,8 @@ class Attributes:
     async def _beside_commit(self, file: OpenFile, request: pb.Request) -> Attr:
         """Set the mtime of a file that was just written, as tar, cp -p and rsync do before they close it.
 
-        The commit carries that time, and starts at once in parallel. If only the mtime changes and the commit waits for no
-        upload, no other request is needed.
+        The commit of the dirty data carries the new mtime, and starts immediately, in parallel with the SetAttr. The SetAttr is
+        skipped if only the mtime changes and the commit needs no upload.
         """
         change = request.setattr
         file.data.mtime_ns = change.mtime_ns
@@ -306,9 +311,10 @@ class Attributes:
             raise FsError(errno.EPERM)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
-        # Data written before the change belongs to the file, even if the file becomes immutable.
+        # Commit dirty data first. It was written before this change, so it must reach the file even if the file becomes
+        # immutable.
         attr = await (self._send_change(change) if file is None or not file.dirty else self._after_commit(file, change))
-        if self._cache.kernel is not None:  # it does not know that this ioctl changes the ctime
+        if self._cache.kernel is not None:  # the kernel does not know that this ioctl changes the ctime
             self._cache.kernel.invalidate_inode(ino, data=False)
         return inode_flags_of(attr)
 
@@ -326,7 +332,10 @@ class Attributes:
         return None
 
     async def _number_for_command(self, ino: int) -> bytes:
-        """Return the inode's number once the servers know the inode, because a command passes the number to them."""
+        """Return the inode number for a `keelfs` command, which will pass it to the servers.
+
+        The journal is sent first, because the servers may not know the inode yet.
+        """
         if self._meta.connected and (drained := self._meta.drained()) is not None:
             await drained
         return b"%d" % ino
@@ -363,7 +372,9 @@ class Attributes:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
             is_current = self._attrs.fresh(ino, tick) and tick >= self._attrs.watch_ended_tick
-            is_watched = is_current and self._attrs.get(ino) is not None  # a forwarded error sets no watch by itself
+            # Cache the attribute's absence only if the inode is already watched, because a forwarded error does not create a
+            # watch.
+            is_watched = is_current and self._attrs.get(ino) is not None
             if error.errno == errno.ENODATA and is_watched and not name.startswith(_VIRTUAL):
                 self._cache.xattrs.note(ino, name)
             raise
@@ -387,7 +398,9 @@ class Attributes:
             return
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
-        if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
+        # Commit dirty data first, or its commit would remove the new capabilities. tar and cp set them before they close the
+        # file.
+        if name == _CAPABILITY and self._is_dirty(ino):
             await self._store_meanwhile(self._files[ino])
         request = pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred_of(caller)))
         if kill_sgid:

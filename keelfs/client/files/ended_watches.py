@@ -1,13 +1,13 @@
 """Handles the end of a watch. From then on, an inode, its entries and their inodes may change without an invalidation.
 
-The mount drops their cached names and attributes, but keeps their data. For a closed file, the next open compares the version.
-An open file is read without any request, so the mount asks for a new watch on it right away, and acknowledges only after it has
-compared the version.
+The mount drops the cached names and attributes, but keeps the files' data. For a closed file, the next open checks whether the
+version has changed. An open file can be read without any request, so the mount immediately asks for a new watch on it. The
+mount acknowledges the end of the old watch only after it has compared the file's version.
 
 An open file is invalidated in the kernel only if the kernel's copy is outdated. A needless invalidation could make the kernel
 ignore a size that it has just received, and a read would stop at the old end (fuseclient/kernel/invalid_inodes.py). For the
-same reason, a necessary invalidation must precede the new attributes. So every answer about the file is compared in the
-meantime (`MetadataCache.refresh`).
+same reason, a necessary invalidation must reach the kernel before the new attributes do. So while the check is running, every
+answer about the file is compared with the old attributes (`MetadataCache.refresh`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import CACHED_S
 
-#: The longest wait for an open file's version. After that its pages are dropped, because other mounts' changes are waiting.
+#: The longest wait for an open file's version. After this time the file's pages are dropped, because other mounts' changes are
+#: waiting for our acknowledgement.
 _COMPARE_S: Final = 1.0
 
 
@@ -37,10 +38,12 @@ class EndedWatches:
 
     def _notified(self, notification: pb.Notification) -> None:
         if notification.HasField("watch_ended"):
-            if not self._ended:  # a client that does not acknowledge never calls `_in_effect`
+            # Schedule `_finish` here too, because a client that sends no acknowledgements never calls `_in_effect`.
+            if not self._ended:
                 asyncio.get_running_loop().call_soon(self._finish)
             self._ended.add(notification.watch_ended.ino)
-            if notification.watch_ended.ino in self._cache.files:  # it may be closed before `_finish`
+            # Record an open file too, because it may be closed before `_finish` scans the open files.
+            if notification.watch_ended.ino in self._cache.files:
                 self._forgotten.add(notification.watch_ended.ino)
             self._forgotten |= self._cache.forget(notification.watch_ended)
 
@@ -49,7 +52,7 @@ class EndedWatches:
         return None if finishing is None else _completion(finishing)
 
     def _finish(self) -> asyncio.Task[object] | None:
-        """Process the open files under all watches that a frame has ended, in one scan.
+        """Check the open files that were covered by the ended watches. One scan handles all watches of a frame.
 
         Returns the task that the acknowledgement must wait for, if any.
         """
@@ -63,15 +66,16 @@ class EndedWatches:
 
     async def _update(self, forgotten: list[int], files: list[OpenFile]) -> None:
         cache = self._cache
-        # The servers assume that a cached file may be open only until we acknowledge (invariant L6). So report cached opens
-        # first, or a file that is removed later could be freed while a program still reads it.
+        # Once we acknowledge, the servers no longer assume that a cached file may be open here (invariant L6). So report cached
+        # opens first, or a file that is removed later could be freed while a program still reads it.
         if not cache.late_holds.files.keys().isdisjoint(files):
             cache.late_holds.report()
         holds = [request for file in files if (request := cache.late_holds.files.get(file)) is not None]
         expiring = cache.start_now(cache.expire_attributes(forgotten), "invalidating the kernel's cache")
         await watch_again(cache, [file for file in files if not file.has_own_watch])
         if expiring is not None:
-            await asyncio.wait([expiring], timeout=CACHED_S)  # by then they have expired by themselves
+            # After this time, the kernel's attributes have expired anyway.
+            await asyncio.wait([expiring], timeout=CACHED_S)
         if holds:
             await asyncio.wait(holds)
 
@@ -91,7 +95,8 @@ async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
         file.comparisons -= 1
         if attr is None:
             cache.drop_contents(file)
-        elif cache.files.get(file.ino) is not file:  # it was closed, so answers have reached the kernel without a comparison
+        # The file was closed meanwhile, so answers have reached the kernel without being compared. Compare now.
+        elif cache.files.get(file.ino) is not file:
             file.attr_dropped = file.pages_dropped = False
             cache.invalidate_if_changed(file, attr)
 
@@ -100,7 +105,7 @@ async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
         file.has_own_watch = True
         try:
             finish(file, await cache.watch_file(file.ino))
-        except FsError:  # the next read reports it
+        except FsError:  # the next read reports the error
             file.has_own_watch = False
             finish(file, None)
 

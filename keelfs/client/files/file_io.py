@@ -2,9 +2,11 @@
 
 - An open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
   The mount knows the answer itself under an exclusive lease, and for reading a file that has not changed (open_cache.py).
-- flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
-  that only with direct I/O. Otherwise it may hold a page lock, and the kernel follows it with an fsync anyway.
-- A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
+- flush, fsync, truncation, fallocate and copy_range return once the change is visible on other mounts. A synchronous write
+  waits for that only with direct I/O. A write through the page cache must not wait, because it may hold a page lock, and the
+  kernel follows it with an fsync anyway.
+- A write with O_WRONLY | O_APPEND bypasses the page cache. It returns once the kernel has dropped the pages that readers have
+  filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
 """
@@ -48,7 +50,7 @@ class FileIo:
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
         self.direct_read_bytes = 0  # see FileSystemOptions
-        self.terms: Terms | None = None  # of a grant that is not read-write
+        self.terms: Terms | None = None  # the grant's restrictions; None if the grant is read-write
         self.denied = False  # the server denies all access
         self._meta = cache.meta
         self._attrs = cache.attrs
@@ -65,7 +67,7 @@ class FileIo:
         attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
         file = self._table.opening(attr)
         file.holds += 1
-        # An invalidation that overtook the answer found no open file to mark as stale.
+        # If an invalidation overtook the answer, the file was not open yet and could not be marked as stale. So mark it now.
         file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
             if response.existed:
@@ -84,7 +86,8 @@ class FileIo:
         if not stat.S_ISREG(mode_of(attr)):
             raise FsError(errno.EACCES)
         self._require_mode(attr, flags)
-        may_be_container_root = caller.uid == 0 and caller.id_map is not None  # the server would allow it everything
+        # A container's root is checked locally, because the server would allow uid 0 everything.
+        may_be_container_root = caller.uid == 0 and caller.id_map is not None
         if caller.enforce or not (lacks_xattrs(attr) or may_be_container_root):
             access = pb.Access(ino=attr.ino, mask=access_mask_for(flags), cred=enforced_cred(caller))
             await self._meta.read(pb.Request(access=access))
@@ -111,7 +114,9 @@ class FileIo:
         file = self._table.opening(attr)
         file.holds += 1
         file.unlinked = True
-        if not flags & os.O_EXCL:  # otherwise it never gets a name there, and its data belongs in the default storage class
+        # Use the directory's storage class. With O_EXCL, the file can never be linked there, so its data stays in the default
+        # class.
+        if not flags & os.O_EXCL:
             file.data.parent = parent
         return attr, self._opened(file, flags, attr)
 
@@ -140,7 +145,7 @@ class FileIo:
         return self._opened(file, flags, attr)
 
     async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
-        """Check a file again if the kernel may keep its pages, and its watch may have ended while it was being opened."""
+        """Get a new watch on a file if the old watch may have ended during the open, and the kernel may have cached pages."""
         if tick < self._attrs.watch_ended_tick and file.stale and self._cache.pages.get(file.ino) is not None:
             await watch_again(self._cache, [file])
 
@@ -255,8 +260,8 @@ class FileIo:
             and self._open_cache.get(ino) is None
             and not self._meta.is_leased(ino)
         ):
-            # The open relied on the kernel's pages, and fetched no map. But the kernel keeps no page that a write has filled
-            # only in part.
+            # The open fetched no chunk map, because it relied on the kernel's pages. A READ can still arrive, because the
+            # kernel does not keep pages that a write has filled only in part. So look for a prefetched map now.
             file.first_map = self._listings.first_read(file.attr)
         # Most small files get this one read. Setting up their `data` would take longer than the read itself.
         if not offset and file.loaded_data is None and file.first_map is not None and size >= (file_size := size_of(file.attr)):
@@ -280,7 +285,7 @@ class FileIo:
     # writing
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        """Buffer the data at once if nothing has to happen first. Each of the other cases is one step of `_write_slowly`."""
+        """Write to a file. The fast path buffers the data immediately; `_write_slowly` handles all other cases."""
         handle = self._handles.files.get(fh)
         if handle is not None:  # otherwise the handle predates a takeover, and the file must be reopened
             file, count = handle.file, len(data)
@@ -288,15 +293,17 @@ class FileIo:
                 # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
                 file.fixed
                 or self.terms is not None
-                # Something has to follow it: a flush, or a drop of the kernel's pages. A fenced handle has `sync`, too.
+                # The write must be followed by a flush, or by dropping the kernel's pages. `sync` is also set on a fenced
+                # handle, which refuses writes.
                 or handle.sync
                 or self.sync
                 or (handle.only_appends and file.has_pages)
-                # It has to wait: for a truncation, the file's new size, or a flush that separates appends from other writes.
+                # The write must wait for a truncation, for the file's new size, or for a flush that separates appends from
+                # other writes.
                 or file.busy
                 or (file.stale and self._can_refresh(handle))
                 or file.data.needs_flush_before(place := _write_offset(handle, offset), count, handle.append)
-                # It needs more quota than is reserved. This comes last, because `take` uses the reservation up.
+                # The write needs more quota than is reserved. This is checked last, because `take` consumes reserved quota.
                 or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
             if not is_slow:
@@ -323,7 +330,8 @@ class FileIo:
 
     def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
         file = handle.file
-        if handle.append and offset != file.data.size:  # the kernel caches the data at `offset`
+        # The kernel caches the data at `offset`, but the append goes to another position.
+        if handle.append and offset != file.data.size:
             self._cache.drop_wrong_pages(file.ino)
         if handle.only_appends:
             self._cache.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
@@ -452,10 +460,12 @@ class FileIo:
     async def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> int:
-        """Share a range's slices with another file. The dirty data of both files is stored first, so that the slices exist.
+        """Copy a range by sharing its slices with the target file, and return the number of bytes copied.
 
-        Only the service shares slices: a journal may arrive after another mount has changed the source. Between small leased
-        files, the mount copies the bytes instead, so that it need not wait for the service."""
+        The dirty data of both files is stored first, so that the slices exist. A leaseholder never shares slices locally,
+        because its journal may arrive after another mount has changed the source file. Between small leased files, the mount
+        copies the bytes instead, so that it need not wait for the service.
+        """
         source, target = await self._table.current(ino, fh), await self._table.current(ino2, fh2)
         if source is not target:
             await source.flush()
@@ -466,7 +476,9 @@ class FileIo:
             count = await result_of(self.write(ino2, fh2, offset2, data, kill_priv))
             await target.flush()
         else:
-            if is_named(source.attr):  # parts of uploads and imports have no name, and are new
+            # Check that the data is not archived. Files without a name are skipped: they are newly written parts of uploads and
+            # imports.
+            if is_named(source.attr):
                 await source.data.require_online(offset, length)
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=kill_priv)
             async with target.exclusive:
@@ -531,14 +543,15 @@ def _bypasses_page_cache(flags: int) -> bool:
 def _gets_fopen_direct_io(flags: int) -> bool:
     """Return whether a handle gets FOPEN_DIRECT_IO.
 
-    Readers rely on O_DIRECT alone, because with this flag the kernel ends an asynchronous read at an outdated size. Writers
-    need the flag: without it, the kernel would send all parts of a write at once, and fail a short write.
+    Readers rely on O_DIRECT alone, because with FOPEN_DIRECT_IO the kernel ends an asynchronous read at an outdated size.
+    Writers need FOPEN_DIRECT_IO: without it, the kernel would send all parts of a write at once, and treat a short write as an
+    error.
     """
     return _bypasses_page_cache(flags) and bool(flags & os.O_ACCMODE)
 
 
 def _write_offset(handle: Handle, offset: int) -> int:
-    """The offset of a write. For an append it is the end of the file as this mount knows it, maybe newer than the kernel's."""
+    """Return the offset of a write. An append goes to the end of the file as this mount knows it, which the kernel may not."""
     return handle.file.data.append_at if handle.append else offset
 
 

@@ -1,13 +1,14 @@
 """The life of an open file, from its open at the server, through flush and fsync, to its last release.
 
-- The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
-  the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
-  the second attempt.
+- A process's first open of a removed file fails with ESTALE. The kernel then looks the name up again, and finds or creates the
+  file that now has that name. A process may really want the removed file, through its path in the trash or /proc/PID/fd. That
+  process gets the file at the second attempt.
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - Data that the service refuses is discarded when no handle is left that could try again, even if readers keep the file open.
-- Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
-  file then survives the mount. The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
+- Under a lease, a flush that has waited for an upload also waits until the service has the commit. The extra wait is short, and
+  the file then survives a crash of the mount. The flush of a new file also waits if the create was sent in an earlier batch
+  than the data (lease/batcher.py).
 """
 
 from __future__ import annotations
@@ -60,11 +61,11 @@ class FileTable:
         if cached is not None and self._cache.pages.get(ino) == data_version_of(cached):
             wants_slices = False  # the kernel probably has the pages, and sends no read
         request = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wants_slices, cred=cred_of(caller))
-        # The kernel repeats a lookup only once, so a second ESTALE would reach the program. Check this before the request,
-        # because the lookup's hold may have expired when a slow answer arrives.
+        # The kernel repeats a lookup only once, so a second ESTALE would reach the program. Check for a repeated lookup before
+        # sending the request, because the record of that lookup may expire before a slow answer arrives.
         is_last_attempt = self._cache.repeated_lookups.has_found(ino, caller.pid)
-        # These callers may hold locked pages, which delay this mount's acknowledgements. So the open must not in turn wait for
-        # acknowledgements.
+        # These callers may hold page locks, which keep this mount from acknowledging invalidations. So the open must not wait
+        # for other mounts' acknowledgements, or the mounts could wait for each other.
         holds_pages = caller is SYSTEM or bool(flags & os.O_TRUNC)
         try:
             response = await self._meta.read(pb.Request(open=request, at_once=holds_pages))
@@ -77,10 +78,12 @@ class FileTable:
             raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
         attr = self._cache.learn(response.attr, tick)
         if self._cache.kernel is not None and (cached is None or version_of(cached) != version_of(attr)):
-            self._cache.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
+            # The kernel may have cached an old size, and would not read beyond it.
+            self._cache.kernel.invalidate_inode(ino, data=False)
         file = self.opening(attr)
         file.holds += 1
-        file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
+        # If an invalidation overtook the answer, the file was not open yet and could not be marked as stale. So mark it now.
+        file.stale |= not self._attrs.fresh(ino, tick)
         file.refresh(attr)
         if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
             self._cache.opens.put(ino, data_version_of(attr))
@@ -106,7 +109,10 @@ class FileTable:
         return file
 
     def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
-        """Report a cached open to the server. The session counts the hold at once, so that a reconnect lists the file."""
+        """Report a cached open to the server, which then *holds* the inode: it does not free it while it is open.
+
+        The session counts the hold immediately, so that the file is reported as open after a reconnect.
+        """
         self._meta.hold(file.ino)
         file.holds += 1
         file.opens += 1
@@ -138,7 +144,10 @@ class FileTable:
         return handle
 
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
-        """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
+        """Register an open file and its handles from the previous worker, after a takeover.
+
+        The session must already hold the file open. Call `closed` afterwards.
+        """
         file = self.opening(attr)
         file.holds = 1
         file.has_pages = True
@@ -151,7 +160,10 @@ class FileTable:
         return file
 
     def share(self, file: OpenFile) -> int:
-        """Return a handle for the mount's own use. It can write, but counts as a reader, so refused data is still discarded."""
+        """Return a new handle of the file for the mount's own use.
+
+        The handle can write, but counts as a reader. Otherwise it would keep refused data from being discarded.
+        """
         file.opens += 1
         fh = self._handles.open_file(file, os.O_RDWR)
         self._handles.files[fh].become_reader()
@@ -184,8 +196,9 @@ class FileTable:
             handle.fenced = handle.sync = True
 
     def mark_lost(self, fh: int) -> None:
-        """Fence a handle whose earlier writes may be lost, and let its next flush or fsync report that."""
+        """Refuse further writes through a handle whose earlier writes may be lost. Its next flush or fsync reports the loss."""
         self.fence(fh)
+        # This never equals the file's count of losses, so the next flush sees an unreported loss.
         self._handles.files[fh].losses = -1
 
     # flush and fsync
@@ -284,14 +297,15 @@ class FileTable:
                 self._drop(file)
 
     async def _discard(self, file: OpenFile) -> None:
-        """Discard refused data that readers would see. Without readers, `_drop` does that."""
+        """Discard refused data, so that the file's remaining readers do not see it. If there are none, `_drop` discards it."""
         async with file.exclusive:
             if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
-                file.losses += file.refusal is None  # only if no program has received the error yet
+                file.losses += file.refusal is None  # count a loss only if no program has received the error yet
                 self._cache.reservation.clean(file.ino)
-                self._cache.drop_wrong_pages(file.ino)  # while the file still has the size that the kernel knows
+                # Drop the pages before the discard, while the file still has the size that the kernel knows.
+                self._cache.drop_wrong_pages(file.ino)
                 await file.data.discard()
-                self._cache.drop_wrong_pages(file.ino)  # reads have filled pages meanwhile
+                self._cache.drop_wrong_pages(file.ino)  # again, because reads may have refilled pages meanwhile
 
     def _drop(self, file: OpenFile) -> None:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed

@@ -1,13 +1,16 @@
 """Keeps the kernel's pages of open files across a reconnect.
 
-The kernel serves these pages without a request, so they may stay only while no other mount can complete a change of their
-files. The servers guarantee that, even under a new leader, until the lost stream's lease expires or this mount sends a frame on
-a new stream. The answer to the attach has a version stamp of each open file, and the new stream watches these files. So the
-mount first drops the pages of the files that have changed, and only then uses the stream.
+The kernel serves these pages without a request, so they may stay only while no other mount can complete a change of the files.
+The servers guarantee that, even under a new leader, until the lost stream's lease expires or this mount sends a frame on a new
+stream.
 
-If the lease expires first, all these pages are dropped, because a mount cannot distinguish a cluster that is down from one that
-continues without it. It keeps the extents and blocks, which it uses only after comparing versions. So it can refill the pages
-from its own caches.
+When the mount attaches again, the answer has a *stamp* for each open file: a number that changes whenever the file does. The
+new stream also watches these files. So the mount first drops the pages of the files whose stamps have changed, and only then
+uses the stream.
+
+If the lease expires first, the pages of all open files are dropped. The mount cannot tell whether the cluster is down, or is
+continuing without this mount. It keeps its own cached extents and blocks, and can refill the pages from them once it has
+compared versions.
 """
 
 from __future__ import annotations
@@ -64,17 +67,19 @@ class KeptPages:
         self._confirming.cancel()
 
     def _may_keep(self, file: OpenFile) -> bool:
-        """Return whether the pages are of a version that the service has, and no other mount has written the open file.
+        """Return whether the kernel may keep a file's pages while the mount is disconnected.
 
-        After another mount's write, the kernel may ask for the size during the outage. Dropping the pages later would make it
-        ignore the answer.
+        The service must have the pages' version, and no other mount may have written the file while it was open. After such a
+        write, the kernel may ask for the file's size during the outage. Dropping the pages later would make the kernel ignore
+        the answer.
         """
         attr = file.attr
         return self._cache.pages.get(file.ino) == attr.data_version and not attr.version % (1 << VERSION_SHIFT)
 
     def _check_lease(self) -> None:
         if (remaining_s := self._meta.trusted_s()) > 0:
-            self._alarm.set(min(remaining_s, TICK_S))  # timers do not count the time for which the machine is suspended
+            # Check at least once per tick, because timers do not advance while the machine is suspended.
+            self._alarm.set(min(remaining_s, TICK_S))
         else:
             self._cache.drop_pages(self._kept & self._cache.files.keys())
             self._kept = set()
@@ -87,8 +92,8 @@ class KeptPages:
     async def _confirm(self, files: list[OpenFile], tick: int) -> None:
         """Cache the attributes of unchanged files again, after a single request.
 
-        Its answer proves that a new leader has received the changes of former leaseholders. From then on, the new stream
-        enforces its own lease.
+        The answer to that request proves that a new leader has received the changes of former leaseholders. From then on, the
+        new stream enforces its own lease, so the alarm for the old lease is cancelled.
         """
         with contextlib.suppress(FsError):  # after a failure, each file is refreshed on its next use
             await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=self._cache.root)))

@@ -1,23 +1,24 @@
 """Directory listings: answers readdir, and prefetches pages of entries with their attributes.
 
-One request for a page serves all its users: a reader at the end of the known part, a concurrent lookup, and the prefetch.
-Prefetching starts after a few lookups within a second that could not be answered from the cache, and continues page by page
-as far as programs have paid for it by using entries (prefetch_credit.py).
+Readers, lookups and the prefetch share one request for a directory's next page. Prefetching starts after a few lookups have
+missed the cache within a second. It continues page by page while there is credit, which programs earn by using entries
+(prefetch_credit.py).
 
-While programs read files for the first time, pages also bring the first chunks of small files (lookahead.py), so that these
-open and read without a request. The mount then lists the directories of those files, and their subdirectories.
-A lookup that has to ask the server brings its file's chunk too, so a file of a huge data set costs one request.
+While programs read files for the first time, pages also include the first chunks of small files (lookahead.py). Those files can
+then be opened and read without a request. This *lookahead* lists the directories in which files are read, and their
+subdirectories. A lookup that goes to the server also returns the file's first chunk, so a file of a huge data set costs one
+request.
 
-Prefetching from a directory's beginning fails if the caches cannot hold it. Lookups then ask for their entries' cookies, and
-a reader that follows the listing gets the entries after its position.
+Prefetching from a directory's beginning does not help if the directory does not fit into the caches. Lookups then also ask for
+each entry's cookie. If a program follows the order of the listing, the entries after its position are prefetched.
 
-A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle. In a
-directory that many mounts change, the watch may end before each page arrives. Its readers then bypass the cache.
+If a directory is too large for the cache, each handle has a *window*: a private listing of a page or two (dir_cache.py). In a
+directory that many mounts change, the watch may end before each page arrives. Readers of that directory then bypass the cache.
 
-The kernel keeps a listing while the directory is unchanged, but no longer than the names that came with it: one READDIRPLUS
-renews many names, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy. But it may overtake an
-answer, whose outdated entries the kernel then adds to a new copy. So the next request on that handle drops the copy again, and
-newer handles do not use the copy until that handle is closed.
+The kernel keeps its own copy of a listing while the directory is unchanged, but only until the listed names expire. A new
+READDIRPLUS then renews many names at once, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy.
+But if the invalidation overtakes an answer, the kernel adds that answer's outdated entries to a new copy. So the next request
+on the same handle drops the copy again, and newer handles do not use the copy until that handle is closed.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from keelfs.protos import meta_pb2 as pb
 PAGE_ENTRIES: Final = 1000
 MISSES: Final = 3
 MISSES_WITHIN_S: Final = 1.0
-_PACKED_PAGES: Final = 3  # the leader may send this many at once when many mounts read a directory
+_PACKED_PAGES: Final = 3  # the leader may send this many pages in one answer when many mounts read a directory
 _DOTS_END: Final = 2
 _BATCH_MIN: Final = 32
 _LACKING_MAX: Final = 8
@@ -172,7 +173,8 @@ class Listings:
         kernel = self._cache.kernel
         handle.tick = self._attrs.tick
         assert kernel is not None
-        handle.uncached = None  # its old entries must not enter a copy that another handle fills
+        # Drop this handle's old entries, or they could enter a kernel copy that another handle is filling.
+        handle.uncached = None
         kernel.invalidate_inode(handle.ino, data=True)
         if (cleared := kernel.cleared([handle.ino])) is not None:
             await cleared
@@ -191,7 +193,8 @@ class Listings:
                     return items
             era, was_huge = directory.era, directory.huge
             await self.page(directory, raising=True)
-            if era != directory.era and was_huge == directory.huge:  # the page was discarded, and the next one may be too
+            # The page was discarded, and the next one may be too. So bypass the cache.
+            if era != directory.era and was_huge == directory.huge:
                 break
             strict = False
         return await self._read_uncached(handle, cookie)
@@ -259,7 +262,7 @@ class Listings:
     def _serve(self, handle: DirHandle, directory: CachedDirectory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:
         """Return the cached entries after `cookie`, and whether too many of them lack attributes.
 
-        The batch is about as large as the part of the last one that the driver used, because the driver discards the rest.
+        The number of entries adapts to how many the driver used from the previous batch, because the driver discards the rest.
         """
         batch = handle.batch
         if cookie and cookie == handle.expected:
@@ -311,7 +314,8 @@ class Listings:
     ) -> asyncio.Task[FsError | None]:
         """Start to fetch the next page. `on_credit` is the size of a prefetched page, or 0 if a program has asked for it."""
         if on_credit and not directory.credit.spent and directory.credit.is_read and not directory.cursor:
-            first_chunks = self._has_capacity  # otherwise the next reads would fetch the free page again
+            # Fetch the chunks with the first page. Otherwise the next reads would fetch that page again to get them.
+            first_chunks = self._has_capacity
         fetch = self._fetch(directory, first_chunks or self._wants_chunks(directory), on_credit)
         directory.page = task = asyncio.get_running_loop().create_task(fetch)
         return task
@@ -324,7 +328,8 @@ class Listings:
             response = await self._read_page(directory, directory.cursor, first_chunks, on_credit)
             if response.attr:
                 self._cache.learn(response.attr, tick)
-            # If all names were overtaken, skip the page. Otherwise the cursor would advance past entries that were never added.
+            # Skip the page if an invalidation of all names has overtaken it. Otherwise the cursor would advance past entries
+            # that were never added.
             if era == directory.era and not directory.marks.hits_all(marks_tick):
                 if on_credit:
                     directory.prefetched.update([entry.name for entry in response.entries])
@@ -376,7 +381,7 @@ class Listings:
     # prefetch
 
     def hit(self, directory: CachedDirectory, name: bytes) -> None:
-        """Count the first lookup of a prefetched name, and prefetch what that pays for."""
+        """Count the first lookup of a prefetched name, and continue prefetching with the credit that it earns."""
         directory.prefetched.remove(name)
         self._credit.earn(directory.credit, is_hit=True)
         if directory.cursor != END:
@@ -388,7 +393,7 @@ class Listings:
         needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
         if directory.complete and name not in directory.names:
             if name not in directory.doubt or len(directory.doubt) < max(needed, _BATCH_MIN):
-                return  # few names are in doubt: no reason to read the others
+                return  # only a few names are in doubt, so listing the whole directory again is not worthwhile
             needed = MISSES
         now = self._clock()
         if now - directory.missed_at_s > MISSES_WITHIN_S:
@@ -401,7 +406,8 @@ class Listings:
     def _next_page(self, directory: CachedDirectory) -> int:
         """Return the size of the next page to prefetch for lookups, or 0.
 
-        While lookups still hit, the page is postponed. By then it may be worth fetching with the files' first chunks.
+        The page is postponed while lookups still find prefetched names. Programs may start to read files meanwhile, and the
+        page can then include the files' first chunks.
         """
         is_ahead = len(directory.prefetched) > self._page_entries // 4 and directory.credit.misses <= UNPAID_MISSES
         return 0 if is_ahead else self._credit.next_page(directory.credit)
@@ -427,7 +433,7 @@ class Listings:
                 if directory.cursor == old_cursor:
                     return
         except FsError:
-            return  # the next listing will report it
+            return  # the next listing will report the error
         finally:
             directory.filling = False
             directory.misses = 0
@@ -458,7 +464,7 @@ class Listings:
                     directory.set(DirItem(entry.name, entry.ino, entry.type, 0, self._learn(entry.ino, entry.attr, tick)))
                     directory.prefetched.add(entry.name)
             self._dirs.grown(directory, len(entries))
-            if entries and directory.names:  # unless the directory was full, and has shed them
+            if entries and directory.names:  # `names` is empty if the directory has become too large to cache
                 directory.credit.position = entries[-1].cookie
         except FsError:
             directory.credit.misses = 0  # the grant may allow only lookups here, so do not retry after every miss
@@ -488,7 +494,7 @@ class Listings:
         return _map_of(chunk)
 
     def look_ahead(self, directory: CachedDirectory) -> None:
-        """Fetch the directory's next page after a lookup missed, if the lookahead wants it. It may answer the lookup."""
+        """After a lookup has missed, fetch the directory's next page if the lookahead needs it. That page may have the name."""
         is_wanted = self._prefetches and directory.page is None and not directory.huge and self._wants_chunks(directory)
         if is_wanted and (size := self._credit.next_page(directory.credit)):
             self._start_page(directory, on_credit=size)
@@ -534,7 +540,7 @@ class Listings:
         return self._credit.pays_for_chunks and self._has_capacity
 
     def _wants_chunks(self, directory: CachedDirectory) -> bool:
-        """Whether the next page of this listing is the next one of the lookahead as well."""
+        """Return whether the listing's next page should include first chunks, because the lookahead needs the same page."""
         return self._looks_ahead and self._ahead.progress(directory.ino).cursor == directory.cursor != END
 
     def _start_walk(self, ino: int, walk: Awaitable[None]) -> asyncio.Task[object]:
@@ -548,7 +554,8 @@ class Listings:
         waiting = self._ahead.progress(ino).subdirectories
         while waiting and self._looks_ahead:
             child = waiting.pop(0)
-            # Without attributes it may be leased to another mount by now.
+            # Skip a subdirectory whose attributes are no longer cached. It may be leased to another mount by now, and listing
+            # it would recall that lease.
             if not self._ahead.progress(child).cursor and self._attrs.get(child) is not None:
                 await self._fetch_chunks(child, 1)
 
@@ -577,4 +584,4 @@ class Listings:
                     if entry.first_chunk:
                         self._learn(entry.ino, entry.attr, tick)
         except FsError:
-            self._ahead.progress(ino).cursor = END  # the open of each file will report it
+            self._ahead.progress(ino).cursor = END  # give up; opening each file will report the error

@@ -1,16 +1,16 @@
 """Locks that hold between all mounts: flock(2), and record locks of processes and of open file descriptions.
 
-The metadata service grants them. This module keeps track of the locks of this mount's owners, so that closing a file without
-locks sends no request.
+The metadata service grants the locks. An *owner* is the process or open file description that holds a lock. This module tracks
+which owners on this mount hold locks, so that closing a file without locks sends no request.
 
  - The new holder of a lock sees what previous holders wrote: the grant carries the file's current attributes, and the kernel
    drops older pages first. Before a lock is released, data written here is stored.
  - A waiting request only occupies a place in the service's queue. The grant is pushed (LockGranted). After a lost stream the
    client asks once for each waiting lock, since its notification may have been lost.
  - close(2) releases a process's record locks on the file. The kernel sends FLUSH with the owner, and close waits for the
-   answer. Locks of an open file description, flock included, end with its RELEASE. The last close does not wait for that
-   answer, but RELEASE has been sent when it returns. So later lock requests on this mount wait until these locks are released.
-   RELEASE has no owner, so the handles through which each owner locked are recorded.
+   answer. The locks of an open file description, including flock, are released by RELEASE. The last close sends RELEASE, but
+   does not wait for the answer. So later lock requests on this mount wait until those locks are released. RELEASE does not name
+   an owner, so this module records the handles through which each owner has locked.
  - A process that is killed does not wait for its lock. When the lock is granted after the FLUSH or RELEASE of its handle, it is
    released again.
  - When the session ends, its locks are lost and may be granted to others. Each owner gets EIO once, at its next lock call for
@@ -39,7 +39,8 @@ LOCK_RECORD: Final = 0
 LAST: Final = 2**63 - 1
 #: How long a lock request waits for locks of closed handles to be released.
 CLOSING_MAX_S: Final = 5.0
-#: How long a granted lock waits for all invalidations of the kernel. After that it waits only for its volume's open files.
+#: How long a granted lock request waits for the kernel to process all pending invalidations. After this time, it waits only for
+#: the invalidations of this volume's open files.
 _SETTLE_S: Final = 0.05
 
 
@@ -89,7 +90,7 @@ class Locks:
         self._pending: set[PendingLock] = set()
         #: The waiting requests, by seq. A future resolves to True when the lock is granted, and to False if it never will be.
         self._waits: dict[int, asyncio.Future[bool]] = {}
-        self._queued: set[int] = set()  # the waits that the service has confirmed
+        self._queued: set[int] = set()  # the seqs of the waiting requests that the service has confirmed as queued
         self._resets = 0
         self.log: LockLog | None = None
         cache.on_lock_granted = self._granted
@@ -145,7 +146,9 @@ class Locks:
     # acquiring
 
     async def _acquire(self, key: Key, fh: int, lock: LockRange, *, wait: bool) -> None:
-        """Acquire a lock. If the owner already holds one, store written data first, because this may downgrade it."""
+        """Acquire a lock. If the owner already holds one, store dirty data first, because the request may downgrade
+        that lock.
+        """
         await self._wait_for_releases(key.ino)
         if key in self._held:
             await self._store(key.ino, fh)
@@ -218,7 +221,8 @@ class Locks:
     async def _cancel_wait(self, answer: asyncio.Future[pb.Response], seq: int) -> pb.Response:
         """Cancel a wait and raise EINTR, unless the lock was already granted.
 
-        The request must be answered first. It may be waiting for a lease, and the cancellation would then overtake it.
+        This first waits for the answer to the lock request. That request may be waiting for a lease, and the cancellation could
+        otherwise overtake it.
         """
         response = await answer
         if response.queued and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).already_granted:
@@ -226,7 +230,7 @@ class Locks:
         return response
 
     async def _catch_up(self, raw: bytes, tick: int) -> None:
-        """Bring this mount's and the kernel's view of the file at least up to the state at the grant."""
+        """Update this mount's and the kernel's caches of the file, so that they are at least as new as the lock's grant."""
         attr = self._cache.learn(raw, tick)
         version = data_version_of(attr)
         kernel, pages = self._cache.kernel, self._cache.pages
@@ -242,7 +246,8 @@ class Locks:
             done, _ = await asyncio.wait([settling], timeout=_SETTLE_S)
         finally:
             settling.cancel()
-        # A call in another volume of the mount may hold up an invalidation while its servers are down.
+        # An invalidation may be stuck behind a call in another volume whose servers are down. So after the timeout, wait only
+        # for this volume's open files.
         if not done and (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
             await cleared
 
@@ -275,7 +280,8 @@ class Locks:
                 for key in keys:
                     self._update_log(key)
             finally:
-                self._files.release(ino, fh)  # after the locks: the service must not reap a file that is locked
+                # Release the file only after its locks, because the service must not free a file that is still locked.
+                self._files.release(ino, fh)
 
     def _on_released(self, ino: int, releasing: asyncio.Task[object]) -> None:
         self._closing[ino].discard(releasing)
@@ -309,8 +315,8 @@ class Locks:
     def stream_lost(self) -> None:
         """Poll each queued lock, because its grant may have been lost with the stream.
 
-        Unanswered requests are skipped: one that is not in the queue yet would look granted. `_wait` polls those after their
-        answer.
+        Unanswered requests are skipped, because a poll would mistake a request that is not queued yet for a granted one.
+        `_wait` polls such requests once they are answered.
         """
         self._resets += 1
         for seq in self._queued:

@@ -49,7 +49,8 @@ _SOON_S: Final = 2.0
 _UNREACHABLE_S: Final = 5.0
 _INVALIDATION_BATCH: Final = 500
 _PAGES_MAX: Final = 100_000
-#: The limit of `pages` if there is a kernel, whose FORGET removes entries. Each takes about 100 bytes.
+#: The size limit of `MetadataCache.pages` on a mount, where the kernel's FORGET requests remove entries. An entry takes about
+#: 100 bytes.
 _KERNEL_PAGES_MAX: Final = 4_000_000
 _TARGETS_MAX: Final = 20_000
 
@@ -125,8 +126,8 @@ class MetadataCache:
     def refresh(self, file: OpenFile, attr: Attr, tick: int) -> Attr:
         """Apply attributes that were requested at `tick` to an open file. Returns the newest known ones."""
         if attr.version < file.attr.version and not self.attrs.fresh(file.ino, tick):
-            # The answer is outdated. If only the end of a watch has overtaken it, the kernel got no invalidation and would
-            # cache it.
+            # The answer is outdated, so use the known attributes instead. If the answer was overtaken only by the end of a
+            # watch, the kernel got no invalidation, and would cache the outdated attributes.
             attr = file.attr
         elif file.comparisons:
             self.invalidate_if_changed(file, attr)
@@ -168,7 +169,7 @@ class MetadataCache:
         if file is not None:
             file.version = max(file.version, version_of(attr))
             file.attr_dropped = file.pages_dropped = False
-            # The change that made the file stale may be newer than the commit.
+            # Do not cache the attributes of a stale file, because the change that made it stale may be newer than the commit.
             if file.stale:
                 self.attrs.drop(ino)  # what was cached before this commit is out of date in any case
             else:
@@ -182,7 +183,7 @@ class MetadataCache:
             self._wrote(ino, attr)
 
     def drop_wrong_pages(self, ino: int) -> None:
-        """Drop the kernel's pages of a file: it has cached appended data at a wrong offset, or data that is discarded."""
+        """Drop the kernel's pages of a file, because they hold discarded data, or appended data at the wrong offset."""
         self.pages.drop(ino)
         if self.kernel is not None:
             self.kernel.invalidate_inode(ino, data=True, old_size=self.shown_size(ino))
@@ -204,7 +205,8 @@ class MetadataCache:
         if nlink_of(attr) or file is not None:
             self.learn(raw, tick)
         else:
-            if is_named(attr):  # it can be found in the trash, so an older answer must not be cached
+            # The inode is still reachable in the trash, so keep older in-flight answers about it from being cached.
+            if is_named(attr):
                 self.attrs.drop(ino)
             self.attrs.forget(attr)
             self.xattrs.drop(ino)
@@ -244,7 +246,8 @@ class MetadataCache:
         """
         if self.kernel is None:
             return None
-        for notification in notifications:  # not in `notified`, which also gets this mount's own invalidations
+        # This is not done in `notified`, because that also receives the invalidations of this mount's own changes.
+        for notification in notifications:
             if ino := notification.inval_inode.ino:
                 self.kernel.note_remote_change(ino)
         inodes = {
@@ -254,7 +257,7 @@ class MetadataCache:
         return self.kernel.cleared([ino for ino in inodes if ino])
 
     def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
-        """Whether these invalidations concern an open file that the service does not hold yet."""
+        """Return whether these invalidations concern a file whose cached open the service does not know about yet."""
         unreported = self.late_holds.files
         return bool(unreported) and any(
             self.files.get(notification.inval_inode.ino) in unreported for notification in notifications
@@ -262,7 +265,8 @@ class MetadataCache:
 
     def forget(self, ended: pb.WatchEnded) -> set[int]:
         """Forget the names and attributes that a watch has covered. Returns the inodes of the entries."""
-        if (ino := ended.ino) in self.files:  # the kernel keeps its copy until the file is compared (ended_watches.py)
+        # For an open file, the kernel keeps its copy until the file's version has been compared (ended_watches.py).
+        if (ino := ended.ino) in self.files:
             self._forget_inode(ino)
         else:
             self._changed(ino, False)
@@ -278,8 +282,10 @@ class MetadataCache:
         return children
 
     async def watch_file(self, ino: int) -> Attr:
-        """Fetch an open file's attributes, with a watch of its own. This waits for no other mount, so the caller may hold
-        locked pages."""
+        """Fetch an open file's attributes, and get a watch on the file itself.
+
+        The request does not wait for other mounts, so the caller may hold page locks.
+        """
         tick = self.attrs.tick
         response = await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))
         return self.learn(response.attr, tick)
@@ -335,7 +341,8 @@ class MetadataCache:
             if not self._expires_soon:
                 self._cached_before_reset.update(self.attrs.inodes())
             for ino in {handle.ino for handle in self.handles.dirs.values() if handle.fills is not None}:
-                self.kernel.invalidate_inode(ino, data=True)  # rewinddir(3) sends no request
+                # Drop the kernel's listing of each open directory, because rewinddir(3) would reuse it without a request.
+                self.kernel.invalidate_inode(ino, data=True)
         self.attrs.clear()
         self.dirs.clear(self.files)
         self.xattrs.clear()
@@ -362,7 +369,8 @@ class MetadataCache:
         """Invalidate the attributes that the kernel cached before the reset, now that the service answers again."""
         inodes, self._cached_before_reset = list(self._cached_before_reset), set()
         if self.kernel is not None:
-            # The root was answered from memory. A program reaches its working directory without a lookup.
+            # During the outage, the root's attributes were answered from memory. Other directories are invalidated too, because
+            # a program reaches its working directory without a lookup.
             for ino in {self.root, *self.attrs.former.keys()}:
                 self.kernel.invalidate_inode(ino, data=False)
         if self.kernel is not None and inodes:

@@ -43,7 +43,7 @@ def cred_of(caller: Caller) -> pb.Cred:
 
 class Namespace:
     def __init__(self, cache: MetadataCache, listings: Listings, times: AccessTimes) -> None:
-        self.renames = RenameTracker()  # a mount that takes commands shares one among its volumes
+        self.renames = RenameTracker()  # on a mount that serves user commands, all volumes share one tracker
         self._times = times
         self._cache = cache
         self._meta = cache.meta
@@ -128,7 +128,7 @@ class Namespace:
     async def _change(self, request: pb.Request, *names: tuple[int, bytes]) -> tuple[pb.Response, bool]:
         """Send a change of these names. Returns the answer, and whether another client changed one of them meanwhile."""
         answer = self._meta.change(request)
-        if answer.done() and answer.exception() is None:  # under a lease
+        if answer.done() and answer.exception() is None:  # the change was applied locally, under a lease
             return answer.result(), False
         places = [(self._dirs.at(parent), name) for parent, name in names]
         ticks = [directory.ask() for directory, _ in places]
@@ -264,17 +264,21 @@ class Namespace:
         if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)
             self._dirs.doubt(parent2, name2)
-            if response.other_attr:  # this mount gets no invalidation for its own change
+            # Update the other inode here, because this mount gets no invalidation for its own change.
+            if response.other_attr:
                 self._cache.unlinked(response.other_attr, tick)
         elif flags & RENAME_EXCHANGE:
             self._exchanged((parent, name), (parent2, name2), moved, learn(response.other_attr, tick))
         else:
             self._moved((parent, name), (parent2, name2), moved, response, tick)
             if flags & RENAME_WHITEOUT:
-                self._dirs.doubt(parent, name)  # now names a new inode, which the answer does not include
+                self._dirs.doubt(parent, name)  # the old name is now a whiteout, which the answer does not include
 
     async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
-        """Flush the file with this name. A program may rename a file before closing it; the data must precede the new name."""
+        """Flush the file with this name before it is renamed.
+
+        A program may rename a file before closing it, and the data must be committed before the new name appears.
+        """
         entry: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
         if entry is None and any(file.dirty for file in self._files.values()):
             entry = await self._ask(parent, name, caller)

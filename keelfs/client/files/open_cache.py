@@ -1,7 +1,8 @@
 """Lets a mount open a file for reading without waiting for the metadata service (docs/concepts/leases.md, "Cached opens").
 
-A file needs no request if its attributes are cached, and either the kernel has its pages or OpenCache has its map. LateHolds
-reports such an open to the service only if the file stays open.
+An open needs no request if the file's attributes are cached, and either the kernel has the file's pages or OpenCache has its
+chunk map. LateHolds reports such an open to the service only if the file stays open. The service then *holds* the file: it does
+not free the inode while it is open.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from keelfs.base.clock import Alarm
 from keelfs.client.files.open_files import OpenFile
 from keelfs.objects.slices import ChunkMap
 
-#: A file that stays open this long is always reported. The report can come after half that time.
+#: A cached open is reported to the service after at most this time, and at the earliest after half of it.
 HOLD_AFTER_S: Final = 0.01
 _FILES_MAX: Final = 160_000  # about 600 bytes each
 _EXTENTS_MAX: Final = 2
@@ -36,7 +37,10 @@ class OpenCache:
         self.get, self.drop, self.clear = self._files.get, self._files.drop, self._files.clear
 
     def put(self, ino: int, data_version: int, first: ChunkMap | None = None) -> None:
-        """Cache the service's description of a file that has a name. No invalidation may have overtaken the answer."""
+        """Cache a file's data version and first chunk map, from an answer of the service.
+
+        The file must still have a name, and the caller must check that no invalidation has overtaken the answer.
+        """
         self._files.put(ino, OpenCacheEntry(data_version, _if_small(first)))
 
     def update(self, ino: int, data_version: int, first: ChunkMap | None) -> None:
@@ -53,17 +57,17 @@ def _if_small(first: ChunkMap | None) -> ChunkMap | None:
 class LateHolds:
     """The files with a cached open, which the service does not hold yet.
 
-    Use `async with` around a change that may remove a file's last name. The service does not wait for the reports of the mount
-    that makes the change, so it could free a file that is open here. The context therefore sends the reports first, and
-    disables cached opens until the change is answered.
+    Use `async with` around a change that may remove a file's last name. The service waits for other mounts to report their
+    cached opens, but not for the mount that makes the change. So it could free a file that is open here. To prevent that, the
+    context sends the reports first, and disables cached opens until the change is answered.
     """
 
     def __init__(self, after_s: float) -> None:
-        self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
+        self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request that reports a file as open
         self._after_s = after_s
         self._alarm = Alarm(self._tick)
         self._due: list[OpenFile] = []
-        self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
+        self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # each file's report, or None if it is not sent yet
         self.removals = 0  # in-flight changes that may remove a file's last name
 
     async def __aenter__(self) -> None:
@@ -93,7 +97,8 @@ class LateHolds:
     def _tick(self) -> None:
         """Report the files that have stayed open since the last tick.
 
-        Newer files are skipped, because a busy reader has some file open at every tick.
+        Files that were opened since then are skipped. Otherwise a program that opens many files briefly would cause a report at
+        every tick.
         """
         for file in self._due:
             if file in self.files and self.files[file] is None:
@@ -105,7 +110,7 @@ class LateHolds:
         self.files.pop(file, None)
 
     def report(self) -> None:
-        """Send the requests now."""
+        """Report all unreported files to the service now."""
         self._alarm.cancel()
         for file in [file for file, task in self.files.items() if task is None]:
             self.files[file] = self.on_due(file)

@@ -1,8 +1,8 @@
 """Open files and directories, and the handle numbers by which the kernel identifies them.
 
-A mount has one OpenFile per inode, which also orders the operations on it. It lives from the first open to the last release,
-and until its written data has been stored in the background. Reads never wait for it. Writes, flushes and truncations wait
-only while a truncation (or the start of a new session) holds the `exclusive` lock.
+A mount has one OpenFile per inode, which also orders the operations on that inode. An OpenFile lives from the first open until
+the last handle is released and all dirty data is stored. Reads never wait for its `exclusive` lock. Writes, flushes and
+truncations wait only while a truncation, or the start of a new session, holds that lock.
 
 A handle can be rebuilt from its number and the inode, so that another process can take over a live mount. The low byte of the
 number holds the relevant open flags (`_FLAGS`), the rest is a counter.
@@ -43,9 +43,9 @@ class OpenFile:
     ino: int
     path: DataPath
     attr: Attr  # the last attributes passed to `refresh`
-    version: int  # of the newest attributes, also those of commits
+    version: int  # the newest known version of the inode, including the answers to commits
     loaded_data: FileData | None = None  # `data`, once it exists
-    first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
+    first_map: ChunkMap | None = None  # the map of chunk 0 that matches `attr`, from the open cache; it primes `data`
     # reference counts
     opens: int = 0  # handles, and calls that are about to create one
     readers: int = 0  # the part of `opens` that counts handles through which no program can write
@@ -57,9 +57,11 @@ class OpenFile:
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags
     # the kernel's copy (ended_watches.py)
-    comparisons: int = 0  # running checks after the end of a watch; new attributes may reveal an unannounced change
+    # The number of running version checks after the end of a watch. While there are any, new attributes may reveal a change for
+    # which no invalidation came.
+    comparisons: int = 0
     attr_dropped: bool = False  # the kernel's attributes were invalidated since the last `refresh` or commit
-    pages_dropped: bool = False  # so were its pages, except those that were written here
+    pages_dropped: bool = False  # the kernel's pages were invalidated since then, except those that this mount wrote
     # reading
     has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
     is_read: bool = False  # a program has had it open for reading
@@ -67,14 +69,15 @@ class OpenFile:
     # writing
     clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
-    doubted_writers: dict[int, int] | None = None  # handles of an ended session, and the versions that they saw (reopening.py)
+    # Maps each writable handle from an ended session to the last version of the file that it saw (reopening.py).
+    doubted_writers: dict[int, int] | None = None
     refusal: Refusal | None = None  # the error of the last flush through a handle, until the next write
     _lock: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 
     @property
     def data(self) -> FileData:
-        """The contents, created at their first use. Empty files, and those that the kernel has cached, need none."""
+        """The file's FileData, created at first use. It is never needed for empty files, or for those in the kernel's cache."""
         if self.loaded_data is None:
             self.loaded_data = self.path.file(self.attr)
             if self.first_map is not None:
@@ -134,7 +137,10 @@ class OpenFile:
         return merged[3]
 
     async def flush(self, handle: Handle | None = None) -> None:
-        """Store all data written so far. If a program's `handle` is given, report earlier losses to it once, with EIO."""
+        """Store all data written so far.
+
+        If written data was lost earlier, the first flush through each writable `handle` raises EIO.
+        """
         if self.busy:
             async with self.exclusive:
                 pass
@@ -215,7 +221,7 @@ class KernelListing:
     tick: int
     handles: int = 0  # open handles, through which the kernel may add entries
     version: int = 0  # of the directory, when the kernel began to read it
-    until_s: float = 0.0  # when the names that came with it expire
+    until_s: float = 0.0  # when the listed names expire in the kernel
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +245,10 @@ class DirHandle:
     expected: int = 0  # the cookie of the last entry returned
     window: CachedDirectory | None = None
     uncached: UncachedPage | None = None  # the last page, if the listing could not be cached
+    # The kernel's copy of the listing, which reads through this handle fill.
     fills: KernelListing | None = None
-    tick: int = 0  # when the kernel's copy was last known to have no outdated entry from this handle
+    # The last AttrCache tick at which this handle was known to have added no outdated entry to the kernel's copy.
+    tick: int = 0
 
 
 class Handles:
@@ -251,7 +259,10 @@ class Handles:
         self._first = 0
 
     def begin_at(self, number: int, *, above: int) -> None:
-        """Start numbering handles at `number`, but beyond the handle `above`. All lower handles belong to earlier processes."""
+        """Start the handle counter at `number`, or higher if necessary to exceed the handle `above`.
+
+        All lower handles belong to earlier processes.
+        """
         self._numbers = itertools.count(max(number, (above >> _FLAG_BITS) + 1))
         self._first = next(self._numbers) << _FLAG_BITS
 

@@ -8,10 +8,10 @@ There are three such checks. The mount option default_permissions covers everyth
 - Before a change of permissions, the kernel checks its cached owner and group, however old they are. So `check_owner` checks
   again.
 
-Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
-show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
-capabilities there, and they count only in `check_owner`. What /proc shows of a caller is reliable while it waits for our
-answer: its PID cannot be reused, and its credentials cannot change.
+A caller's privileges are its capabilities in the mount's user namespace, in which this process runs. The uid of a request does
+not reveal them: root may have dropped capabilities, and other users may have some. A process in its own user namespace has all
+capabilities there, but those count only in `check_owner`. A caller's entry in /proc is reliable while the caller waits for our
+answer, because its PID cannot be reused and its credentials cannot change.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def _maps(pid: int, table: str, number: int) -> bool:
 
 
 class _Process:
-    """The groups and capabilities of a caller. Its status is read once, and only if the request does not give the answer."""
+    """The groups and capabilities of a caller. /proc/PID/status is read at most once, and only when it is needed."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -153,8 +153,8 @@ class _Process:
     def in_group(self, gid: int, *, if_invisible: bool) -> bool:
         """Return whether the caller is a member of a group.
 
-        If /proc does not show the process, its supplementary groups are unknown, and `if_invisible` is the answer for them. The
-        kernel's check is then the only one, and it may have used a group that the file no longer has.
+        If /proc does not show the process, the result for any group but its primary one is `if_invisible`. Only the kernel has
+        then checked the membership, perhaps against a group that the file no longer has.
         """
         if gid == self._caller.gid:
             return True
@@ -163,8 +163,10 @@ class _Process:
         return gid in _in_volume(_groups_in(self._status), self._caller)
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
-        """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
-        capabilities, and a process that is not visible has none."""
+        """Return whether the caller has the capability in a user namespace that maps these IDs.
+
+        A caller with borrowed credentials (`is_borrowing`) has all capabilities. A process that /proc does not show has none.
+        """
         pid = self._caller.pid
         if not (self.is_borrowing() or _capabilities_in(self._status) >> capability & 1):
             return False
@@ -210,14 +212,16 @@ def keeps_set_id(caller: Caller) -> bool:
 
 
 def keeps_setgid(attr: Attr, caller: Caller) -> bool:
-    """Whether a file stays setgid when the caller changes its permissions (chmod(2)). This is for a driver that does not
-    learn the kernel's verdict."""
+    """Return whether a file stays setgid when the caller changes its permissions (chmod(2)).
+
+    This is for drivers to which the kernel does not pass its own decision.
+    """
     gid = attr.fields.gid
     return caller.gid == gid or gid in _in_volume(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
 
 
 def is_lent_root(caller: Caller) -> bool:
-    """Whether the request comes from root, but the process does not run as root."""
+    """Return whether the request has uid 0 although its process does not run as root, as with overlayfs."""
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
@@ -237,9 +241,12 @@ def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool |
 
 
 def is_identified(caller: Caller) -> bool:
-    """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
-    option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
-    # Check this first, because it rejects the callers that could make their own mount table very long.
+    """Return whether /proc shows the calling process with the same uid and gid as its request.
+
+    Only then are the caller's groups and capabilities known. With the option `idmap`, the request's IDs are a guess, so the
+    process must also have no ID-mapped mount.
+    """
+    # Compare the IDs before reading the mount table. This rejects the callers that could make their table very long.
     if ids_of(caller.pid) != (caller.uid, caller.gid):
         return False
     return caller.id_map is None or bool(has_only_mounts(caller.pid, id_mapped=False))

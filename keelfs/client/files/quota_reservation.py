@@ -5,14 +5,15 @@ service grants quota in pieces that last for many writes, into one pool for each
 If the volume has no limits, `limited` is false, and a write checks nothing else.
 
 Rules
- - Limits are enforced without reservations, too (docs/concepts/quotas.md). A fault here only delays the error to fsync or
-   close.
+ - Limits are enforced even without reservations (docs/concepts/quotas.md). If a reservation is wrong, the program only gets the
+   error later, at fsync or close.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.
  - Unused quota is returned when other mounts ask for it, and after a while without writes.
- - Pools end with their stream. On the next one, the mount renews the quota of dirty data and of unanswered commits. Until that
-   is finished, it cannot tell which quota is unused, so it neither takes nor returns any.
+ - Pools are lost when the stream to the server ends. On the next stream, the mount *renews* the quota of its dirty data and
+   unanswered commits: it reserves that quota again. During the renewal, the mount cannot tell which quota is unused, so it
+   neither takes nor returns any.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
 UNIT: Final = 4096
 STEP_MIN: Final = 1 << 20
 STEP_MAX: Final = 64 << 20
-#: How long the pool of a directory is cached: the directory may have been moved.
+#: How long the mount caches which pool applies in a directory. The time is limited because the directory may be moved under
+#: other limits.
 PLACE_S: Final = 30.0
 PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
@@ -61,8 +63,9 @@ class Pool:
     grants: int = 0  # number of grants received
     idle: int = 0  # bytes not assigned to a file
     step: int = STEP_MIN  # extra bytes to request next time
-    used: bool = True  # since the last `_tick`
-    is_lost: bool = False  # it stands in for a pool that ended with its stream, until the renewal is answered
+    used: bool = True  # whether a write has drawn on the pool since the last `_tick`
+    # This is a placeholder for a pool that was lost with its stream, until the renewal is answered.
+    is_lost: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -94,7 +97,8 @@ class QuotaReservation:
         self._clock = clock
         self._pools: dict[int, Pool] = {0: Pool(0)}
         self._places: BoundedMap[Place, tuple[Pool, float]] = BoundedMap(PLACES_MAX)
-        # Directories created here -> parent: they have no limits of their own.
+        # Maps the directories that this mount has created to their parents. A new directory has no limits of its own, so it
+        # uses its parent's pool.
         self._new_directories: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
         self._shares: dict[int, FileReservation] = {}
         self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # unanswered commits that use quota
@@ -160,7 +164,8 @@ class QuotaReservation:
                     continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
             if self._renewal:
-                continue  # the refusal may have counted a commit twice
+                # Retry after the renewal. The refusal may be wrong, because a commit may have been counted twice.
+                continue
             count = self._take_partial(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
                 raise refusal
@@ -196,7 +201,8 @@ class QuotaReservation:
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         share = self._shares.get(file.ino)
-        if share is not None and share.pool.is_lost and pool.number:  # its dirty data still needs quota
+        # Keep the file's share and move it to the new pool, because the file's dirty data still needs quota.
+        if share is not None and share.pool.is_lost and pool.number:
             share.pool = pool
             return pool, False
         if share is None or share.pool is not pool:
@@ -309,7 +315,8 @@ class QuotaReservation:
             self._shares.clear()
         for share in self._shares.values():
             share.pool = Pool(0, is_lost=True)
-        if reason == RECONNECTED:  # until then, the attachment is older than the notifications
+        # Read `limited` from the attachment only after a reconnect. Before that, notifications may have brought a newer value.
+        if reason == RECONNECTED:
             self.limited = self._meta.attachment.limited
             self._begin_renewal()
 
@@ -330,8 +337,8 @@ class QuotaReservation:
     async def _finish_renewal(self, renewal: dict[asyncio.Future[pb.Response], int]) -> None:
         """Assign the renewed quota to the files. If a request has failed, the file's next write asks again.
 
-        The remaining quota covers unanswered commits. These name no pool of the new stream, so their quota is given back once
-        they are answered.
+        The rest of the renewed quota covers unanswered commits. Those commits do not name a pool of the new stream, so they do
+        not use that quota up. It is returned once they are answered.
         """
         answers = zip(renewal.values(), await asyncio.gather(*renewal, return_exceptions=True), strict=True)
         if renewal is not self._renewal:

@@ -1,6 +1,7 @@
 """Tracks the renames that pass through a mount.
 
-Renaming a directory also moves the other mounts below it, which the commands of users must not enter.
+Renaming a directory also moves any mountpoints below it. The commands of plain users need to know that, because they must not
+reach files that such a mount hides (commands/caller_mounts.py).
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class RenameTracker:
             self._ended_s[hash(entry) % _SLOTS] = int(time.monotonic()) + 1
 
     def may_have_moved(self, entries: EntryNames, since_s: float) -> bool:
-        """Whether one of the entries is being renamed, or may have been since a time of the monotonic clock."""
+        """Return whether any of the entries is being renamed, or may have been renamed since the monotonic time `since_s`."""
         if any(running & entries for running in self._running):
             return True
         return bool(self._ended_s) and any(self._ended_s[hash(entry) % _SLOTS] > max(since_s, 0) for entry in entries)

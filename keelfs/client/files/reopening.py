@@ -1,16 +1,19 @@
-"""Opens files at the server again after their session has ended, or after the journal has set them aside.
+"""Reopens files at the server after their session has ended, or after the journal has set them aside.
 
-Their written data is committed if that is still safe. Otherwise it is set aside (set_aside.py), and the file shows the volume's
-version from then on.
+A file's dirty data is committed if that is still safe. Otherwise the data is set aside (set_aside.py), and programs see the
+volume's version of the file from then on.
 
-A write after lost data would leave zeros in its place. So when a session ends for good, these writers are fenced:
-- all writers, if the next session begins in a state that may have gone back;
+If a program kept writing after some of its data was lost, the file would have zeros in place of that data. So when a session
+ends for good, these writers are *fenced*, which means that their further writes fail:
+
+- all writers, if the cluster may have returned to an older state;
 - the writers of a file that is missing in the next session, or older than it was;
 - the writers of a file whose data is set aside, unless they append.
-Other writers have lost nothing, for example when a token was renewed late, and can continue.
 
-Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All deal with the written
-data first: the open fails if the file is gone, and the data must be safe by then.
+Other writers have lost nothing and can continue, for example if the session ended because a token was renewed late.
+
+Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All three handle the dirty
+data before the open, because the open fails if the file is gone.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
 
 class Reopening:
     def __init__(self, cache: MetadataCache, table: FileTable) -> None:
-        self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
+        self.aside_files: SetAsideFiles | None = None  # if None, dirty data that cannot be committed is discarded
         #: Called with each writer's handle that stays valid in a new session.
         self.on_kept: Callable[[int], None] = lambda fh: None
         self.has_lost_session = False  # never reset
@@ -46,7 +49,7 @@ class Reopening:
         self._attrs = cache.attrs
         self._files = cache.files
         self._handles = cache.handles
-        self._suspended: set[OpenFile] = set()  # the journal is setting them aside, and then calls `resume`
+        self._suspended: set[OpenFile] = set()  # the files that the journal is setting aside, until it calls `resume`
         cache.meta.events.seen_files.subscribe(self._newest_files)
         cache.meta.events.gone_back.subscribe(self._gone_back)
 
@@ -77,8 +80,8 @@ class Reopening:
             file.opens += 1
             is_written = file.dirty and file.data.written_ns
             if is_written:
-                # Make the commit conditional, or it could overwrite what other mounts have written meanwhile. With 0 it is
-                # always refused, because the lock that protected the data is lost.
+                # Make the commit conditional on the file's data version, or it could overwrite what other mounts have written
+                # meanwhile. If the lock that protected the data is lost, use version 0, which is always refused.
                 conditions[file.ino] = 0 if file in unlocked else file.data.version
             if is_written and (not wakes or file in unlocked or self.aside_files is None):
                 self.stop_commits(file)
@@ -163,8 +166,8 @@ class Reopening:
     async def _commit_and_open(self, file: OpenFile, old_attr: Attr | None = None) -> None:
         """Commit what was written before the session ended, and reopen the file. If the server refuses the data, set it aside.
 
-        `old_attr` is given if the state may have gone back. Such a state reuses versions for other contents, so all attributes
-        must be compared.
+        Pass `old_attr` if the cluster may have returned to an older state. It then reuses version numbers for other contents,
+        so all attributes must be compared.
         """
         async with self._reopening(file):
             if self.aside_files is not None:
@@ -172,7 +175,7 @@ class Reopening:
                     if file.dirty:
                         await file.store()
                 except FsError as error:
-                    # Commits stay conditional here, because one may still be queued for the next stream.
+                    # Do not call `make_unconditional` here, because a commit may still be queued for the next stream.
                     self.stop_commits(file, fences=True)
                     await self._set_aside(file, error.detail or str(error))
                 else:
@@ -231,7 +234,7 @@ class Reopening:
         return self._cache.learn(response.attr, tick)
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:
-        """Show the volume's version of the file, unless it waits for the replay of the journal."""
+        """Switch the file to the volume's version, unless the journal is still setting the file aside."""
         if file not in self._suspended:
             await self._start_over(file, attr)
 
@@ -242,6 +245,6 @@ class Reopening:
             await closing
         if self.aside_files is not None:
             self.aside_files.meta.session.make_unconditional(file.ino)
-        self._cache.drop_wrong_pages(file.ino)  # reads have filled pages meanwhile
+        self._cache.drop_wrong_pages(file.ino)  # again, because reads may have refilled pages meanwhile
         file.loaded_data = self._cache.data.file(attr)
         file.attr, file.version = attr, version_of(attr)

@@ -1,9 +1,9 @@
 """Keeps the inode found by a repeated lookup alive until it can be opened.
 
-If an inode is gone, the kernel gets ESTALE and looks the name up again, once per system call. If the inode found then is also
-removed before the open, the program gets ESTALE. If another mount keeps replacing a file, as Kubernetes does with config maps,
-that would happen every few thousand opens. So the server holds the inode found by such a lookup: it is not reaped until the
-client releases it, HOLD_S later.
+If an inode is gone, the kernel gets ESTALE and looks the name up again, but only once per system call. If the second inode is
+also removed before the open, the program gets ESTALE. That would happen every few thousand opens if another mount keeps
+replacing a file, as Kubernetes does with config maps. So the server *holds* the inode that a repeated lookup finds: it does not
+free the inode until the client releases it, HOLD_S later.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from keelfs.protos import meta_pb2 as pb
 #: How long a process is expected to repeat its lookup, and how long the inode is held. On an idle machine, the repetition takes
 #: milliseconds.
 HOLD_S: Final = 5.0
-#: On a busy cluster it can take longer. So the expectation also lasts for this many lookups, which is enough for a long path.
+#: On a busy cluster, the repetition can take longer than HOLD_S. So at least this many lookups of the process count as
+#: repeated, which is enough for a long path.
 LOOKUPS_MIN: Final = 16
 _PIDS_MAX: Final = 1000
 
@@ -54,7 +55,7 @@ class RepeatedLookups:
         return is_expected
 
     def keep_hold(self, ino: int) -> None:
-        """Keep the hold on an inode that a lookup has given the session, and release it after HOLD_S."""
+        """Keep the hold that a lookup has taken on this inode, and release it after HOLD_S."""
         old_timer = self._held.get(ino)
         if old_timer is not None:
             old_timer.cancel()
@@ -80,7 +81,7 @@ class RepeatedLookups:
         return ino in self._held and pid in self.pids
 
     def session_ended(self) -> None:
-        """Forget the holds, which ended with the session. Releasing them now would release those of the next one."""
+        """Forget the holds, which ended with the session. Releasing them would release holds of the next session instead."""
         for timer in self._held.values():
             timer.cancel()
         self._held = {}

@@ -4,9 +4,9 @@ See docs/concepts/leases.md, "Files that are set aside". A copy goes to the firs
 private directory at the mount's root, or a private directory on this machine. The plaintext of an encrypted volume is never
 written to a disk.
 
-A copy must not be readable by a user who could not read the file. But the file's ACL, its mode and the directories above it may
-have changed, or no longer exist. So only its owner may access a copy, and a private directory admits one user: the mount's own,
-or the creator of a new file.
+A copy must not be readable by a user who could not read the file. The file's own protection cannot be reproduced, because its
+ACL, its mode and the directories above it may have changed, or no longer exist. So only the file's owner may access a copy. A
+private directory admits only one user: the user who runs the mount, or the creator of a new file.
 
 Requests go straight to the session. Sending them through the journal would deadlock, because the journal waits for the copy.
 """
@@ -71,8 +71,8 @@ class FileReopener(Protocol):
 class SetAsideList:
     """The files that a client has set aside, in all its volumes.
 
-    `top` is the client's mountpoint or URL. Each file is also recorded as one line in the file `listing`, which `keelfs umount`
-    reads.
+    `top` is the client's mountpoint or URL. If `listing` is given, a line about each set-aside file is appended to that path,
+    for `keelfs umount` to read.
     """
 
     def __init__(self, top: str, listing: Path | None = None) -> None:
@@ -158,7 +158,8 @@ class SetAsideFiles:
     async def private_directory(self, user: pb.Cred) -> int:
         """Return a directory at the mount's root that only this user may enter, creating it if necessary.
 
-        It must be private because a file may have been protected only by its original directory. Raises FsError.
+        The directory must be private, because the permissions of a file's original directory may have been the file's only
+        protection. Raises FsError.
         """
         uid = user.uid
         if uid in self._private_by_uid:
@@ -182,7 +183,9 @@ class SetAsideFiles:
     # --- contents ---
 
     async def draft(self, attr: Attr, reason: str, size: int) -> Draft:
-        """Return a draft that contains the first `size` bytes of the file as it is stored in the volume."""
+        """Begin a draft (the contents of a future copy) with the first `size` bytes of the file as it is stored in
+        the volume.
+        """
         draft, chunk = Draft(attr, reason, size, lacks_base=size > BASE_BYTES_MAX), 0
         try:
             while chunk * CHUNK_BYTES < size and not draft.lacks_base:
@@ -258,8 +261,8 @@ class SetAsideFiles:
     async def _may_go_beside(self, draft: Draft) -> bool:
         """Return whether the copy may be placed in the file's directory.
 
-        It may not if another mount has changed the file's owner, or has moved the file and the copy contains bytes from the new
-        location.
+        That is not allowed if another mount has changed the file's owner. Nor is it allowed if another mount has moved the
+        file, unless this mount has written all bytes of the copy.
         """
         cached = draft.attr.fields
         try:

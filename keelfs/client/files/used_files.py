@@ -51,7 +51,7 @@ class UsedFiles:
         if ino in self._today:
             return False
         if self.unreported.add(ino):
-            self._today.add(ino)  # if the set is full, the file is reported twice, which the leader ignores
+            self._today.add(ino)  # If `_today` is full, the file may be reported twice. The leader ignores the duplicate.
         else:
             self._overflow()
         return True
@@ -87,7 +87,8 @@ class UsedFiles:
             await self._send(inodes[: len(inodes) // 2])
             await self._send(inodes[len(inodes) // 2 :])
         else:
-            # If the day has changed, the files may have been read again since the leader recorded them.
+            # If the day has changed meanwhile, keep the files in `unreported`. They may have been read again on the new day,
+            # after the leader recorded them.
             if day == self._day:
                 self.unreported.discard_all(inodes)
 

@@ -1,7 +1,7 @@
-"""Answers the requests of other members.
+"""Answers the requests that other members of the cache group send to this member (see MemberOp in protocol.py).
 
-Cached blocks are sent without verification: the reader verifies them, and asks again with FRESH if they are damaged. While a
-request waits, WAIT frames show that this member is alive. Shortly before the requester's deadline, this member gives up and
+Cached blocks are sent without verification. The requester verifies them, and sends a FRESH request if a block is damaged. While
+a request waits, WAIT frames show that this member is alive. Shortly before the requester's deadline, this member gives up and
 answers NO.
 
 An answer reserves its memory (memory.py) before it reads the disk.
@@ -40,8 +40,11 @@ from keelfs.objects import block
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.slices import CHUNK_BYTES
 
-_DRAIN_S: Final = 0.02  # a block still uses bandwidth after the socket's buffer has accepted it
-_WAVE_S: Final = 1.0  # after this time, the relays of a wave may have dropped the block
+# A send counts as running for this long after the socket's buffer has accepted the block, because it still uses bandwidth.
+_DRAIN_S: Final = 0.02
+# The members that request one block at about the same time form a *wave*, and relay the block to each other (relay.py). A new
+# wave begins after this time, because the earlier members may have dropped the block.
+_WAVE_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -49,8 +52,8 @@ T = TypeVar("T")
 class Responder:
     """Answers the requests of other members.
 
-    `holdings` is None if this member has no weight. `receiving` has the blocks that it is reading from other members, and can
-    relay.
+    `holdings` has the blocks that this member *owns*, which means that it caches them for the whole group. It is None if this
+    member contributes no cache. `receiving` has the blocks that this member is reading from other members, and can relay.
     """
 
     def __init__(
@@ -211,8 +214,8 @@ class Responder:
     async def _wait_for(self, channel: MemberChannel, future: asyncio.Future[T]) -> T | None:
         """Wait for a future while sending WAIT frames. Return its result, or None if the requester cannot wait that long.
 
-        The frames are sent at fixed times of the clock. With a timer for each call, an answer that makes several short waits in
-        a row would send none.
+        The frames are sent at fixed times of the clock. If each call started its own timer, several short waits in a row would
+        send no frame, and this member would seem dead.
         """
         silence_s = self._settings.silence_s
         while not future.done():

@@ -1,9 +1,10 @@
 """This process as a member of a cache group. The data path and warm-ups use the group through this module.
 
 Rules
- - A block's owner is the first member of its ranking that is not avoided. Only the owner keeps it on disk.
+ - Each block has a ranking of the members (placement.py). The block's *owner* is the first member in that ranking, skipping
+   members that are *avoided* because they have failed (peers.py). Only the owner keeps the block on disk.
  - The group never fails a read. If it has no verified bytes, the result is None, and the caller reads from the store.
- - Every byte is verified against the block's digest from the metadata service. A block without one bypasses the group.
+ - Every byte is verified against the block's digest from the metadata service. A block without a digest bypasses the group.
  - If a block is damaged, its owner fetches it from the store again. An owner whose answer is still wrong is avoided.
  - Written blocks go to their owners in the background, after the store has them.
 """
@@ -56,8 +57,8 @@ _TRAILERS_MAX: Final = 1024
 class CacheGroup:
     """One member of a cache group. Call `start` first, and `close` after the data path has been closed.
 
-    `seed` comes from `seed_of`. `hits` and `misses` count reads. The process's data path must use `memory.whole` and
-    `download`, so that it shares its memory and bandwidth limits with the group.
+    `seed` determines which blocks this member owns (`seed_of` in settings.py). `hits` and `misses` count reads. The process's
+    data path must use `memory.whole` and `download`, so that it shares its memory and bandwidth limits with the group.
     """
 
     def __init__(
@@ -143,7 +144,7 @@ class CacheGroup:
         return None if hit is None else hit[1]
 
     async def read_whole(self, ref: BlockRef, place: FilePosition | None) -> tuple[Buffer, memoryview] | None:
-        """Return the verified object as it is stored and its payload, or None on a miss.
+        """Return a whole verified block as (stored object, payload), or None on a miss.
 
         Raises FsError only if an encryption key is missing.
         """
@@ -184,7 +185,9 @@ class CacheGroup:
         return None
 
     async def _verify(self, request: BlockRequest, digest: bytes, data: memoryview) -> memoryview:
-        if request.is_short:  # the length of `data` is no measure of the work, because it may be compressed
+        # Verify short answers on the event loop. Decide by the request and not by the length of `data`, which may be
+        # compressed.
+        if request.is_short:
             try:
                 return self._verified(request, digest, data)
             except FsError:
@@ -210,7 +213,7 @@ class CacheGroup:
         return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
     def owner(self, ref: BlockRef) -> CacheMember | None:
-        """Return the block's owner, or None if no member has a weight or all candidates are avoided."""
+        """Return the block's owner, or None if no member contributes a cache or all ranked members are avoided."""
         for member in self.membership.placement.ranked(ref):
             if member.key not in self.peers.avoided:
                 return member
@@ -239,9 +242,10 @@ class CacheGroup:
     async def _receive(
         self, owner: CacheMember, request: BlockRequest, since_s: float
     ) -> tuple[memoryview | None, CacheMember | None]:
-        """Request a block from its owner. Return the data (None on failure) and the relay that the owner named, if any.
+        """Request a block from its owner, and return (data, relay).
 
-        A large block can be relayed to other members while it is still arriving.
+        `data` is None on failure. `relay` is the member to which the owner has redirected the request, if any. This member can
+        itself relay a large block while the block is still arriving.
         """
         ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
         if request.segments or ref.size <= SMALL_BYTES:

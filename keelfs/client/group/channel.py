@@ -1,4 +1,5 @@
-"""One TCP connection between two members, on the event loop. Every wait has a timeout, and every failure is a MemberFailed.
+"""One TCP connection between two members of a cache group. It runs on the event loop, every wait has a timeout, and every
+failure raises MemberFailed.
 
 The connection carries the handshake, short messages, and bulk data whose length a message has announced. Messages and bulk data
 are encrypted if the handshake agreed on that. Threads transfer the bulk data, so that it does not delay the event loop.
@@ -26,10 +27,12 @@ from keelfs.objects.cipher import TAG_BYTES
 
 _LENGTH: Final = struct.Struct("<I")
 _RECORD_BYTES: Final = 256 << 10  # the size of a record of bulk data, which fits into a CPU core's cache
-_HANDSHAKE_BYTES: Final = 128  # the size of one read; the first request usually arrives with the last proof
+# The size of one read during the handshake. It leaves room for the first request, which usually arrives together with the last
+# handshake message.
+_HANDSHAKE_BYTES: Final = 128
 _PROGRESS_BYTES: Final = 4 * _RECORD_BYTES
-#: A thread works on one transfer for this long. Then it yields to other transfers, and the event loop checks the timeouts. On a
-#: busy machine each such switch is slow, and shorter steps would transfer only one socket buffer each.
+#: A thread works on one transfer for this long. Then it yields to other transfers, and the event loop checks the timeouts. The
+#: step must not be much shorter: on a busy machine each switch is slow, and a short step would transfer only one socket buffer.
 _STEP_S: Final = 0.1
 _TAMPERED: Final = "its data fails authentication, so it was changed on the way"
 
@@ -101,7 +104,8 @@ class MemberChannel:
         self._unwatch()
         if self._step is None or self._step.done():
             self._sock.close()
-        else:  # a thread still uses the descriptor, whose number must not be given to another file
+        # A thread still uses the descriptor. Close it only afterwards, or its number could be reused for another file.
+        else:
             self.interrupt()
             self._step.add_done_callback(self._close_after)
 
@@ -268,8 +272,9 @@ class MemberChannel:
     def _raise_unless_ready(self, event: int) -> None:
         """Handle a wait that has timed out: raise MemberLate or MemberSilent, unless the socket is ready by now.
 
-        The socket is checked again because this process may have caused the delay. A busy member sends a frame four times
-        within `silence_s`, so only a wait of nearly that length shows that it is silent.
+        The socket is checked again because this process may have caused the delay. Even a busy member sends four frames within
+        `silence_s`. So the member counts as silent only after a wait of nearly that length. A shorter wait was cut off by the
+        deadline, and raises MemberLate.
         """
         if self._is_ready(event, 0):
             return

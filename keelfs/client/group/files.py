@@ -1,4 +1,6 @@
-"""An owner's files in the disk cache. Each is a *holding*: an object followed by its hashes.
+"""The cache files of the blocks that this member keeps for its cache group.
+
+Each file contains a *holding*: the stored object, followed by the hashes with which readers verify it.
 
 Only the disks' threads open, write and remove these files. A file stays open after a small read (blocks/open_files.py).
 """
@@ -22,7 +24,7 @@ from keelfs.objects.block import BlockCorrupt
 
 
 class HeldFiles:
-    """The cache files of owned blocks, for the event loop. A future's result is None if the disk is out of service."""
+    """Gives the event loop access to the cache files. A future's result is None if the disk is out of service."""
 
     def __init__(self, cache: BlockCache, settings: DataSettings) -> None:
         self._cache = cache
@@ -30,7 +32,10 @@ class HeldFiles:
         self._open = OpenCacheFiles(settings.block_bytes, descriptor_limit.raise_limit())
 
     def read_now(self, request: BlockRequest) -> list[Buffer] | None:
-        """Return the parts of a short answer without blocking, or None unless its file is open and in the page cache."""
+        """Return the parts of a short answer without blocking.
+
+        Return None if the block's file is not open, or if the data is not in the page cache.
+        """
         if (file := self._open.get(request.ref)) is None:
             return None
         try:
@@ -51,7 +56,7 @@ class HeldFiles:
         return self._cache.run(name, lambda disk: disk.holds(name))
 
     def prepare(self, ref: BlockRef) -> asyncio.Future[bool | None]:
-        """Like `holds`, for a block that a user has asked to warm up (see `renew` in CacheDisk.holds).
+        """Check whether a block that a user wants to warm up is cached, and give it priority (`renew` in CacheDisk.holds).
 
         The block's file is also kept open for later reads, if there is room.
         """

@@ -1,11 +1,13 @@
-"""Fetches each block that this member owns once, however many members request it, and keeps it in the disk cache.
+"""Loads the blocks that this member *owns*, which means that it keeps them in its disk cache for the whole cache group.
 
-A missing block comes from the next member in its ranking, which owned it before this member joined, or else from the store. If
-both fail, the result is None: each reader then asks the store itself, and gets its own error.
+A block is fetched only once, however many members request it. The owner first asks the next member in the block's ranking
+(placement.py), because that member owned the block before this one joined. Then it asks the store. If both fail, the result is
+None: each reader then asks the store itself, and gets its own error.
 
-The owner verifies only the checksums of a holding (files.py), because a written block arrives before its digest is committed.
-So a holding may be forged. Its file is therefore named so that no mount mistakes it for a verified object, and every reader
-verifies it against the digest, even in the owner's own process.
+A block is cached as a *holding*: the stored object, followed by its hashes (files.py). The owner verifies only the checksums,
+because a written block arrives before its digest is committed. So a holding may be forged. Its file therefore has a special
+name, which no mount mistakes for a verified object. Every reader verifies a holding against the digest, even in the owner's own
+process.
 """
 
 from __future__ import annotations
@@ -39,11 +41,13 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt
 from keelfs.objects.object_store import ObjectArchived, ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
 
-_LOADS_MAX: Final = 4096  # including those that wait for memory
+_LOADS_MAX: Final = 4096  # includes the loads that wait for memory
 _FULL_S: Final = 10.0
-#: An owner retries a failed request only briefly. Its readers wait, and they retry by themselves for the store's whole timeout.
+#: An owner retries a failed request to the store for only this long, because readers are waiting. They then ask the store
+#: themselves, and retry for the store's whole timeout.
 _RETRYING_S: Final = 1.0
-#: A request that is merely slow gets much more time. If the owner gave up, all its readers would send it to the store.
+#: The timeout of a request to the store that is merely slow. It is long, because if the owner gave up, all waiting readers
+#: would send the same request.
 _REQUEST_S: Final = 60.0
 _WARN_EVERY_S: Final = 30.0
 
@@ -58,7 +62,7 @@ class BlockLoad:
     is_kept: asyncio.Future[bool]
     is_from_store: bool = False
     has_memory: bool = False
-    is_read: bool = True  # see CacheDisk.put
+    is_read: bool = True  # False for a warm-up, whose block no program has read yet
 
     @property
     def needs_no_member(self) -> bool:
@@ -103,7 +107,7 @@ class OwnedBlocks:
 
     @property
     def is_full(self) -> bool:
-        """Whether the disk has just refused a block. Then a small read is not worth fetching a whole one."""
+        """Whether the disk cache has recently refused a block. If so, fetching a whole block for a small read is wasteful."""
         return self._loop.time() < self._full_until_s
 
     def holds(self, ref: BlockRef) -> asyncio.Future[bool | None]:

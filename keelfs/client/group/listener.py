@@ -1,4 +1,5 @@
-"""The port of a member: accepts connections, authenticates them, and passes their requests on.
+"""The listening port of a cache group's member. It accepts and authenticates connections, and passes their requests to the
+Responder (answers.py).
 
 Unauthenticated connections (*strangers*) and members have separate limits. At a limit, the least recently used connection is
 closed.
@@ -83,7 +84,8 @@ class MemberListener:
         self._pause.close()
         self._loop.remove_reader(self._sock.fileno())
         self._sock.close()
-        await asyncio.sleep(0)  # a task that has not begun would not close its connection
+        # Let new tasks start first. A task that is cancelled before it starts would not close its connection.
+        await asyncio.sleep(0)
         await self._tasks.close()
 
     def _listen(self) -> None:
@@ -103,7 +105,7 @@ class MemberListener:
                 return
             except ConnectionError:
                 continue
-            except OSError:  # no descriptor is left
+            except OSError:  # out of file descriptors, so pause accepting
                 self._loop.remove_reader(self._sock.fileno())
                 self._pause.set(_ACCEPT_PAUSE_S)
                 return

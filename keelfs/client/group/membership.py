@@ -1,7 +1,7 @@
 """Joins a cache group at the metadata service, and follows its list of members.
 
-The list is all that members need to authenticate each other: it has their public keys. Without a leader, the last list stays
-in use. A mount whose grant gets another scope leaves the group, because its cache was filled under the old one.
+The list has the members' public keys, which is all that they need to authenticate each other. Without a leader, the last list
+stays in use. A mount leaves the group if the scope of its grant changes, because its cache was filled under the old grant.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class GroupMembership:
         self.refusal = ""  # why the service has refused the last attempt
         self.has_left = asyncio.Event()
         self._digest = 0
-        self._changed = asyncio.Event()  # never stays set
+        self._changed = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._joining = BackgroundTasks()
 
     def join(self, host: str, port: int) -> None:
-        """Join now, and on each new stream."""
+        """Join the group now, and again whenever the session reconnects."""
         self._entry.host, self._entry.port = host, port
         self._meta.events.group_changed.subscribe(self.apply_change)
         self._meta.events.reset.subscribe(self._reset)

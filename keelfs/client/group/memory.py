@@ -1,6 +1,7 @@
 """The parts of a client's memory that its cache group may use. For the event loop only.
 
-Each kind of work has its own share, so a store that hangs does not delay answers from the disk, and no cycle of waits forms.
+Each kind of work has its own share. So loads that wait for a hanging store cannot take the memory of answers from the disk, and
+different kinds of work cannot deadlock.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ WORK_BYTES_MIN: Final = 1 << 20
 class MemoryShare:
     """A budget of `limit_bytes` within `memory`. While nothing is reserved, one buffer of any size fits.
 
-    The methods take the key of the `member` that controls how long the buffer is needed. A member gets more memory only while
-    it holds less than remains free. So a frozen member ties up about half of the budget, and the others can continue.
+    The parameter `member` is the key of the remote member whose speed determines how long a buffer is needed. A member gets
+    more memory only while its own reservations are smaller than the free part of the budget. So a frozen member ties up about
+    half of the budget, and the other members can continue.
     """
 
     def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
@@ -68,7 +70,10 @@ class MemoryShare:
 
 
 class Overdraft:
-    """Limits how many blocks answers may keep in memory outside the shares, since a slow requester can prolong an answer."""
+    """Limits the number of blocks that are kept in memory for answers, without being charged to a share.
+
+    The limit is needed because a slow requester can prolong an answer.
+    """
 
     def __init__(self, blocks_max: int) -> None:
         self.blocks_max = blocks_max

@@ -1,9 +1,11 @@
-"""Decides how long a read waits for other members, and whether a late owner is to blame. Pure logic: no I/O.
+"""Decides how long a read waits for other members of the cache group, and whether a late member is to blame. Pure logic: no
+I/O.
 
-A read waits one timeout for all members together, whatever they send. But an owner may be late because the store is slow, and
-its own reports cannot be verified. So this process trusts only its own fetches from the store:
- - While fetches take more than half a timeout, a read waits twice as long as the slowest, up to `deadline_s`. Otherwise all
-   readers would turn to a store that is overloaded already.
+A read has one timeout for all members together, and nothing that they send extends it. But a block's *owner*, the member that
+caches it, may be late only because the store is slow. An owner's claims about that cannot be verified, so this process judges
+the store by its own fetches:
+ - While these fetches take more than half a timeout, a read waits twice as long as the slowest fetch, up to `deadline_s`.
+   Otherwise all readers would turn to a store that is overloaded already.
  - A late owner is to blame only if the store then delivers the block clearly faster.
 
 For read-ahead, the time counts from when a program needs the block. A busy group queues such requests for seconds, and readers
@@ -39,7 +41,8 @@ class PeerTimeout:
         # For each block, the owner that failed to deliver it and the seconds spent waiting.
         self._suspects: BoundedMap[BlockRef, tuple[CacheMember, float]] = BoundedMap(_SUSPECTS_MAX)
         self._fetching: dict[object, float] = {}  # start times of running fetches from the store, oldest first
-        self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
+        # For each block that is being read ahead: the time at which a program began to wait for it, or None.
+        self._ahead: dict[BlockRef, float | None] = {}
         self._ahead_counts: Counter[BlockRef] = Counter()  # the number of running fetches for each block in `_ahead`
         self._slowest_s = 0.0  # the duration of the slowest recent fetch from the store
         self._slowest_counts_until_s = -math.inf

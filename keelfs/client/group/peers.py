@@ -1,8 +1,8 @@
 """Sends requests to other members, keeps the connections, and avoids members that have failed.
 
-A member that fails is *avoided*: it gets no requests. After a pause a background task pings it, so readers never wait for it a
-second time while it is dead or frozen. The pause doubles with each failure. It is long for a member that is slow or sends wrong
-data, because such a member would answer a ping.
+A member that fails is *avoided*: it gets no requests until it answers a ping, which a background task sends after a pause. So
+readers never wait twice for a dead or frozen member. The pause doubles with each failure. A member that is slow or sends wrong
+data gets a long pause, because a ping cannot detect these faults.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ _log = get_logger(__name__)
 class Peers:
     """The connections to other members. No method raises MemberFailed.
 
-    `avoided` has the keys of members that get no requests. `shunned` has the keys of members that are still used as owners, but
-    not as relays or for copies.
+    `avoided` has the keys of members that get no requests. `shunned` has the keys of members that are still asked for the
+    blocks that they own (placement.py), but not to relay or copy other blocks.
     """
 
     def __init__(self, membership: GroupMembership, settings: GroupSettings, threads: Workers) -> None:
@@ -105,13 +105,16 @@ class Peers:
             return False
 
     def half_timeout_ago(self) -> float:
-        """Return a `since_s` that leaves half a timeout. An owner needs the other half to fetch from the store."""
+        """Return a backdated `since_s`, with which a request gets only half of the timeout.
+
+        A block's owner uses this when it asks another member, because it needs the other half to fetch from the store.
+        """
         return self._loop.time() - self._settings.silence_s / 2
 
     def shun(self, member: CacheMember) -> None:
         """Stop using a member as a relay for a while, because the blocks that it relays are late or damaged.
 
-        The member is still used as an owner, because the fault may lie with its source.
+        The member is still asked for its own blocks, because the fault may lie with the member from which it got the data.
         """
         if member.key not in self.shunned:
             self.shunned.add(member.key)
@@ -137,7 +140,10 @@ class Peers:
         return ", ".join(sorted({f"{member.host}:{member.port}" for member in members})[:_REPORTED_MAX])
 
     def connect_ahead(self) -> None:
-        """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
+        """From now on, connect in advance to each new member that caches blocks, if the group is small.
+
+        Otherwise the handshake would triple the time of the first read.
+        """
         self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
@@ -213,7 +219,8 @@ class Peers:
     def _due_s(self, member: CacheMember, request: BlockRequest, since_s: float) -> float:
         """Return a request's deadline.
 
-        Requests to an avoided member get no extension for read-ahead, because each of them would cost the program a timeout.
+        Read-ahead normally gets extra time, but not at an avoided member. Otherwise the program would wait a full timeout for
+        each request that is still pending there.
         """
         may_wait_longer = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.RELAY) and member.key not in self.avoided
         may_wait_longer = may_wait_longer and (request.op != MemberOp.RELAY or member.key not in self.shunned)

@@ -1,7 +1,8 @@
 """Decides which member keeps a block, by rendezvous hashing with weights. Pure logic: no I/O.
 
-Each member draws a number for a block, and the lowest one wins. So all members agree without asking, and a member that joins or
-leaves takes or gives up only its own share. Blocks are hashed to slots first, so that the result can be cached.
+Each member draws a pseudorandom number for a block, and the member with the lowest number is the block's *owner*. So all
+members agree without communicating, and when a member joins or leaves, only its own share of the blocks changes owner. Blocks
+are hashed to slots first, so that the result can be cached.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ class BlockPlacement:
         ranking = self._ranked.get(slot)
         if ranking is None:
             point = _hash64(slot + 1)
-            # Exponentially distributed, so a member's chance to draw the lowest is its share of the weights.
+            # The draws are exponentially distributed, so a member's chance of having the lowest draw is proportional to its
+            # weight.
             draws = [(-log((_hash64(member.seed ^ point) + 1) / 2.0**64) / member.weight, member) for member in self._keepers]
             ranking = self._ranked[slot] = tuple([member for _, member in sorted(draws)[:RANKS]])
         return ranking

@@ -1,6 +1,8 @@
 """The messages that members exchange after the handshake. A connection carries one request at a time.
 
-Objects travel exactly as they are stored, followed by their hashes (objects/block.py). Coroutines raise MemberFailed.
+A block travels as a *holding*: the object exactly as it is stored, followed by its hashes (objects/block.py). The block's
+*owner* is the member that caches it. A *relay* is a member that passes the block on while receiving it (relay.py). Coroutines
+raise MemberFailed.
 """
 
 from __future__ import annotations
@@ -19,24 +21,25 @@ from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
 from keelfs.protos.group_limits import KEY_BYTES
 
-#: Takes an offset and a length, like ObjectStore.get.
+#: A function that reads a range of bytes, given an offset and a length, like ObjectStore.get.
 Get = Callable[[int, int], Buffer]
 
-#: An answer up to this size is one message, and is not worth a thread. Two segments fit, with the usual trailer and hashes.
+#: An answer up to this size is sent as one message, without using a thread. Two segments fit, with the usual trailer and
+#: hashes.
 SHORT_BYTES: Final = 144 << 10
 #: Blocks up to this size are not worth a relay.
 SMALL_BYTES: Final = 256 << 10
-_STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # a bound for one segment
+_STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # the largest stored size of one segment
 #: Operation, slice, block, size, inode, offset, first segment, number of segments.
 REQUEST: Final = struct.Struct("<BQIIQQHH")
-#: The FrameKind, the total size of the answer's data, and the size of the data in this frame. That data follows in the same
-#: message, or else as bulk data.
+#: The header of an answer's frame: the FrameKind, the total size of the answer's data, and the size of the data in this frame.
+#: That data follows in the same message, or else as bulk data.
 FRAME: Final = struct.Struct("<BII")
 
 
 class MemberOp(enum.IntEnum):
     PING = 0
-    FETCH = 1  # as its owner, get the block if necessary and send it, or name a relay
+    FETCH = 1  # asks the owner to send the block, loading it if necessary, or to name a relay
     DIRECT = 2  # like FETCH, but never name a relay
     FRESH = 3  # like DIRECT, but fetch from the store again, because the cached copy is damaged
     RELAY = 4  # pass on the block that you are receiving

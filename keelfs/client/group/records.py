@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from keelfs.objects.cipher import KEY_BYTES, Cipher
 
-#: One key then encrypts at most 16 GiB. RFC 8446, section 5.5, allows about 360 GiB.
+#: The key is replaced after this many records, so one key encrypts at most 16 GiB. RFC 8446, section 5.5, allows about 360 GiB.
 _RECORDS_PER_KEY: Final = 1 << 16
 
 

@@ -1,7 +1,8 @@
-"""Lets members pass on a block while they receive it, so that an owner sends only a few copies, however many members ask.
+"""Lets the members of a cache group *relay* a block: pass it on to other members while they are still receiving it.
 
-The owner sends a block to FANOUT members at a time. It redirects further members to earlier requesters, FANOUT to each. So a
-thousand members form a tree of five levels, and the bytes stream through all levels concurrently.
+The block's *owner*, the member that caches it, sends it to only FANOUT members at a time. The owner redirects further
+requesters to earlier ones, each of which serves up to FANOUT members. So a thousand members form a tree of five levels, and the
+bytes stream through all levels concurrently.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ T = TypeVar("T")
 
 
 class Transfer:
-    """The bytes of an answer as they arrive, at most `limit`. They are not verified. `data` is valid up to `filled`."""
+    """A buffer for an arriving answer of at most `limit` bytes.
+
+    The first `filled` bytes of `data` have arrived. They are not verified.
+    """
 
     __slots__ = ("_changed", "data", "filled", "has_failed", "limit")
 

@@ -1,7 +1,8 @@
 """Decides whether a block may be given to other members.
 
-All members have the same grant. But this member may have the keys of the whole bucket, and a block may hold bytes of
-other tenants. So under a grant for a directory or for certain users, the leader must confirm that every byte may be read.
+All members have the same grant. But this member may have credentials for the whole bucket, and a block may hold bytes of other
+tenants. So if the grant is limited to a directory or to certain users, the leader must confirm that the grant covers every byte
+of the block.
 """
 
 from __future__ import annotations

@@ -30,7 +30,8 @@ class GroupSettings:
     listen: Address | None
     silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (peer_timeout.py)
     deadline_s: float  # the longest wait with a slow store, and for work in the background
-    peek_s: float  # how long an owner waits to hear whether the next member has a block
+    # How long a member that lacks a block waits to learn whether the next member in the block's ranking has a copy.
+    peek_s: float
     is_encrypted: bool = True  # whether connections between members are encrypted
 
     @classmethod
@@ -70,7 +71,8 @@ def seed_of(cache_dir: Path, place: str) -> int:
     """
     path, token = cache_dir / _SEED_FILE, secrets.token_bytes(16)
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # without a cache directory any number will do
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # other users may be able to write the directory
+        # Do not follow a symbolic link, because other users may be able to write to the directory.
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         stack.callback(os.close, fd)
         if not os.fstat(fd).st_size:
             os.pwrite(fd, token, 0)

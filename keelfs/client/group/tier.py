@@ -36,5 +36,6 @@ class GroupTier:
         if (hit := await self._group.read_whole(fetch.ref, fetch.place)) is None:
             return None
         stored, payload = hit
-        # A member with a weight keeps no copies of other members' blocks, so that the capacities of the caches add up.
+        # A member that caches blocks for the group (its weight is not 0) keeps no copies of other members' blocks, except in a
+        # warm-up. This way, the capacities of the caches add up.
         return BlockData(0, payload, stored if fetch.is_warming or not self._group.settings.weight else None)

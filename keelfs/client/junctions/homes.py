@@ -16,14 +16,15 @@ T = TypeVar("T")
 _SHIFT: Final = 10
 BITMAP_BYTES: Final = (1 << _SHIFT) // 8
 _LOW: Final = (1 << _SHIFT) - 1
-#: An inode of a snapshot is in the same volume as the live one.
+#: Masks out the snapshot's part of an inode number, because an inode of a snapshot is in the same volume as the live inode.
 _LIVE: Final = (1 << INO_BITS) - 1
-#: A range that spans more volumes than this also gets a lookup table by inode, which is then about as large as its bitmaps.
+#: A range of inode numbers has one bitmap for each volume. With more bitmaps than this, the range also gets a table from inode
+#: to volume, so that they need not be searched. The table is then about as large as the bitmaps.
 _SEARCHED_MAX: Final = 32
 
 
 def range_of(ino: int) -> int:
-    """The number of an inode's bitmap."""
+    """Return the number of the range that contains an inode. One bitmap covers one range."""
     return (ino & _LIVE) >> _SHIFT
 
 

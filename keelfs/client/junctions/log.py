@@ -1,4 +1,4 @@
-"""The session of an attached volume. This class records nothing; a mount with takeover extends it."""
+"""Hooks for the session of a volume that is attached at a junction."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ if TYPE_CHECKING:
 
 
 class VolumeLog:
-    """Opens and closes the session of a volume. See `start_data_path` for the meaning of `is_proven`."""
+    """Opens and closes the session of a volume.
+
+    This base class records nothing. A mount with takeover subclasses it, so that a new worker can resume the session.
+    `is_proven` means that an earlier worker has run with the same settings, so the start need not wait for the store or the
+    cache group.
+    """
 
     is_proven = False
     write_log: Callable[[int], WriteLog] | None = None

@@ -1,11 +1,12 @@
-"""The Operations of a tree of volumes: each call goes to the file system that has its inode.
+"""Implements Operations for a tree of volumes, by sending each call to the volume that has the call's inode.
 
-A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` watches these two calls and opendir,
-and all others go straight to the top volume. From then on, `_Routed` takes every call.
+A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` intercepts only lookup, readdir and
+opendir. All other calls go straight to the *top* volume, at the root of the tree. After the first junction, `_Routed` handles
+every call.
 
-In a mount, the lookup of a junction returns placeholder attributes with the flag JUNCTION. Drivers do not let the kernel cache
-these, so it asks for the real attributes before it checks a permission. Without a kernel, the lookup itself waits for the real
-attributes.
+In a mount, the lookup of a junction returns placeholder attributes with the flag JUNCTION. The FUSE drivers mark these as not
+cacheable, so the kernel asks for the real attributes before it checks a permission. In a client that does not use FUSE, such as
+the Python API, the lookup itself waits for the real attributes.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from keelfs.core.snapshots.namespace import is_live
 #: Translates the result of a volume's call into the result that the caller sees.
 _Show = Callable[[AttachedVolume, Any], Any]
 
-#: The part of Operations that each call belongs to, including the calls that only programs without a kernel make.
+#: The part of Operations that each call belongs to, including the calls that only clients without FUSE make.
 _PARTS: Final = (
     PART_OF | dict.fromkeys(("clone", "link_over", "rmdir_marked"), "names") | {"open_own": "io", "by_name": "listings"}
 )
@@ -65,7 +66,7 @@ def _unchanged(volume: AttachedVolume, result: Any) -> Any:
 
 
 class _Names(NameOperations, Protocol):
-    """NameOperations for programs without a kernel, which make additional calls and need some calls to be coroutines.
+    """NameOperations for clients without FUSE, which make additional calls and need some calls to be coroutines.
 
     The next three protocols extend the other parts in the same way.
     """
@@ -151,7 +152,7 @@ class Junctions:
         return self._top if route is None else route[1]
 
     def register_inode(self, ino: int, volume: str) -> None:
-        """Record the volume of an inode that was not looked up through this object, such as one found before a fork."""
+        """Record the volume of an inode that was not looked up through this object, but for example before os.fork."""
         if (home := self.volumes.named(volume)) is not self.volumes.top:
             self.volumes.homes.add(ino, home)
             self.start_routing()
@@ -351,8 +352,8 @@ class _Routed:
     async def _remove_after_copy(self, call: str, parent: int, name: bytes, caller: Caller) -> None:
         """Remove a name once its copy in another volume is durable.
 
-        After EXDEV, `mv` copies a tree and then removes it, so a crash could otherwise lose both. Raises EIO if the volume of
-        the copy has refused a change.
+        After EXDEV, `mv` copies a tree and then removes the original. Without the wait, a crash could lose both the original
+        and the copy. Raises EIO if the volume of the copy has refused a change.
         """
         volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
         if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
@@ -390,7 +391,8 @@ class _Routed:
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
         """Read an extended attribute.
 
-        TARGET and ROOT are answered here. Commands use them to find the volume of a path (config/target.py).
+        Two attributes are answered here: TARGET, the volume that a junction names, and ROOT, the real inode number of an
+        attached volume's root. Commands use them to find the volume of a path (config/target.py).
         """
         if name == TARGET and (junction := self.volumes.junctions.get(ino)) is not None:
             return self._target(junction)
@@ -404,7 +406,8 @@ class _Routed:
         return b"%d" % volume.root
 
     async def _target(self, junction: Junction) -> bytes:
-        if junction.volume is not None:  # this works even while the parent volume is unreachable
+        # The known name needs no request, so this works even if the parent volume is unreachable.
+        if junction.volume is not None:
             return junction.volume.name.encode()
         if not (target := await self.volumes.target_of(junction)):
             raise FsError(errno.ENODATA)
@@ -468,7 +471,8 @@ class _Routed:
         if attr is None:
             return None
         junction = self.volumes.junctions.get(attr.ino)
-        if junction is None or junction.attr.data_version < attr.data_version:  # a listing may have older attributes
+        # Update a known junction only from newer attributes, because a listing may have older ones.
+        if junction is None or junction.attr.data_version < attr.data_version:
             if not (attr.inode_flags & JUNCTION and is_live(attr.ino)):
                 if junction is not None:
                     self.volumes.set_junction(attr.ino, None)

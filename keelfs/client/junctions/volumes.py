@@ -1,11 +1,14 @@
-"""The volumes of one client: which junction shows each, and their sessions.
+"""Tracks the volumes of one client: the junction at which each volume is shown, and the volume's session.
 
 Rules
- - The root of an attached volume has the inode number of its junction. So looking the junction up needs no session, and
-   never holds the parent's lock in the kernel while a volume is unreachable. The first call about the root opens the volume.
- - A client shows a volume at one junction, because the kernel allows a directory only one name. Other junctions give ELOOP.
- - A volume without open files closes after IDLE_S, or when more than OPEN_MAX are open. Its next call opens it again.
-   It stays open until its changes are durable, or until an fsync of its root or of the mount point has reported their loss.
+ - The root of an attached volume has the inode number of its junction. So the lookup of a junction needs no session with that
+   volume. Otherwise the lookup would hold the kernel's lock on the parent directory while the volume is unreachable. The first
+   call on the root opens the volume.
+ - A client shows a volume at only one junction, because the kernel allows a directory only one name. Other junctions to the
+   same volume give ELOOP.
+ - A volume without open files is closed after IDLE_S, or when more than OPEN_MAX volumes are open. The next call opens it
+   again. But a volume is not closed before its changes are durable. If changes were lost, it stays open until an fsync of its
+   root or of the mount point has reported the loss.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class AttachedVolume:
     client: VolumeClient | None = None
     junction: Junction | None = None  # where it is shown
     root: int = 0  # the root's real inode number, known once the volume has been opened
-    root_attr: Attr | None = None  # as last shown
+    root_attr: Attr | None = None  # the root's attributes, as last returned to a caller
     calls: int = 0  # the number of calls in progress
     used_s: float = 0.0
     may_cache: bool = True
@@ -135,10 +138,13 @@ class TreeLog:
         """Record that a junction is new or shows another volume, or, with None, that it was removed."""
 
     def move(self, ino: int, target: AttachedVolume | None) -> None:
-        """Record the start or the end of a move to another volume (AttachedVolumes.set_move)."""
+        """Record that a program begins or finishes moving a file or tree to another volume (AttachedVolumes.set_move)."""
 
     def homes(self, volume: AttachedVolume, number: int, bitmap: int) -> None:
-        """Record a bitmap of Homes when one of its inodes is shown to a caller. The bitmap may be unchanged."""
+        """Record which inodes of the range `number` are in `volume` (homes.py).
+
+        This is called whenever one of these inodes is returned to a caller, so the bitmap may be unchanged.
+        """
 
 
 class AttachedVolumes:
@@ -148,7 +154,8 @@ class AttachedVolumes:
         self.top = AttachedVolume(top.meta.url.volume, top)
         self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
-        self.moves: dict[int, AttachedVolume] = {}  # see `set_move`; oldest first
+        # The target volume of each inode that is being moved (`set_move`), oldest first.
+        self.moves: dict[int, AttachedVolume] = {}
         self.open: dict[AttachedVolume, VolumeClient] = {}  # excludes the top volume
         self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
@@ -170,7 +177,7 @@ class AttachedVolumes:
         return any(volume.opening is not None and not volume.opening.done() for volume in self._by_name.values())
 
     def clients(self) -> list[VolumeClient]:
-        """The clients of the top volume and of the open ones."""
+        """Return the clients of the top volume and of all open attached volumes."""
         assert self.top.client is not None
         return [self.top.client, *self.open.values()]
 
@@ -345,7 +352,9 @@ class AttachedVolumes:
         assert client.close is not None
         client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
         if (kernel := client.files.cache.kernel) is not None and not self._is_closed:
-            for link in client.files.times.uses.cached:  # reads of cached symbolic links would go unreported
+            # Drop the kernel's cached symbolic links too. Without a session, reads of them could not be reported for the use
+            # map.
+            for link in client.files.times.uses.cached:
                 kernel.invalidate_inode(link, data=True)
         try:
             if (cleared := client.files.cache.in_effect(())) is not None:
@@ -407,9 +416,9 @@ class VolumeKernel:
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         """Invalidate an inode in the kernel.
 
-        The root is skipped while its volume opens and the kernel has only its placeholder attributes, which are not cached
-        anyway. An invalidation would make the kernel ignore the real attributes, and deny access based on the placeholder's
-        mode.
+        The volume's root is skipped while the volume is opening and the kernel has only placeholder attributes for the root.
+        The kernel does not cache those anyway. An invalidation would make it ignore the real attributes, and deny access based
+        on the placeholder's mode.
         """
         volume, junction = self._volume, self._volume.junction
         if not (

@@ -19,7 +19,7 @@ from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 
 #: The options that keep each program on one file system. rm accepts abbreviations. In rsync's short options, the letters after
-#: B, e, f, M or T are a value.
+#: B, e, f, M or T are that option's value, so an x there does not count.
 _OPTIONS: Final = {
     b"rm": re.compile(rb"\0--o"),
     b"find": re.compile(rb"\0-(xdev|mount)\0"),
@@ -50,8 +50,13 @@ class Walks:
         self._opened_s.put((pid, volume), _uptime_s())
 
     async def check(self, pid: int, above: object) -> None:
-        """Raise FsError (EXDEV) if the process comes from the volume above a junction, and was told to stay there."""
-        # The process may have visited the volume before a takeover.
+        """Raise FsError (EXDEV) if a process must not cross a junction.
+
+        That is the case if the process has one of _OPTIONS, and has opened a directory in `above`, the volume that contains the
+        junction.
+        """
+        # Without a record, assume a visit when this object was created, because the process may have visited the volume before
+        # a takeover.
         opened_s = self._opened_s.get((pid, above), self._began_s)
         # The command line may be in a mapped file whose reads hang. With a dedicated thread, that blocks only this caller.
         thread = Workers("walk", 1)

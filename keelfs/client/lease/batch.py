@@ -20,15 +20,18 @@ from keelfs.protos import meta_pb2 as pb
 INLINE_MAX: Final = 960 << 10
 #: The limit on the size of the steps, excluding file data. Long names and long lists of groups can reach it.
 _STEP_BYTES_MAX: Final = 64 << 10
-#: A batch is full at this many directories, because the service limits the work for their paths.
+#: A batch is full at this many directories, because the service limits how much work a run may spend on the paths of its
+#: directories.
 _DIRECTORIES_FULL: Final = 64
-#: A batch is full at this much inline data, which leaves room for the files that are still open.
+#: A batch is full at this much inline data, which leaves room for the data of its files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: A batch is full once the callers' groups and the bytes of ACLs add up to this, which is half of the work that the service
-#: allows for a run. The other half is left for files with different modes.
+#: The service limits the work of a run, which grows with the number of the callers' groups and the size of ACLs. A batch is
+#: full once these add up to this value, which uses half of the service's limit. The other half is left for files with different
+#: modes.
 _WORK_FULL: Final = RUN_WORK_MAX // 4
-# Whether the setuid and setgid bits survive depends on the order of a file's changes, which is lost when they are merged.
+# The setuid and setgid bits. A change that sets them is not merged, because whether they survive depends on the order of the
+# file's changes, and merging loses that order.
 _SET_ID: Final = 0o6000
 
 
@@ -36,8 +39,8 @@ _SET_ID: Final = 0o6000
 class _File:
     """A file that the batch creates.
 
-    `attr` has its attributes after its last change, and `valid` is the union of the masks of its setattrs. `is_final` is set
-    once a later step has moved or removed the file.
+    `attr` has the file's attributes after its last change. `valid` has the FATTR_* bits of all merged setattrs. `is_final` is
+    set once a later step has moved or removed the file.
     """
 
     create: pb.Request
@@ -69,7 +72,8 @@ class Batch:
         self.files: dict[int, _File] = {}
         self._directories: set[int] = set()
         self._inline_bytes = self._step_bytes = self._work = 0
-        self._pool = self._reserved_bytes = 0  # the quota that its commits have reserved, as in CommitSlices
+        # The quota pool of the batch's commits, and the reserved bytes that they use.
+        self._pool = self._reserved_bytes = 0
         self._at_ns = 0  # the time of the last change
 
     def has_data(self, ino: int) -> bool:
@@ -125,7 +129,8 @@ class Batch:
         if file is None or file.is_final or file.commit is not None or len(commit.slices) != 1:
             return False
         piece = commit.slices[0]
-        inline_bytes = self._inline_bytes + (0 if commit.spills else piece.size)  # this also keeps large files out
+        # Uploaded slices count against the inline limit too, which keeps large files out of the batch.
+        inline_bytes = self._inline_bytes + (0 if commit.spills else piece.size)
         if piece.chunk or piece.pos or not piece.slice or inline_bytes > INLINE_MAX:
             return False
         if commit.reserved_bytes:

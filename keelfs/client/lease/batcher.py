@@ -1,12 +1,13 @@
 """Decides when the journal's current batch (batch.py) is *sealed*: it takes no more changes, and may be sent.
 
-A batch is sealed when its files are closed and it is full, idle or GROW_S old. Before that, only a change that does not fit,
-a barrier, or AGE_MAX_S seals it. A file that is open then is *split*: its data follows its create, so its `close` waits for the
-service (invariant L8). That costs a round trip and an upload. Three rules keep splits rare:
+A batch is normally sealed when its files are closed and it is full, idle or GROW_S old. It is sealed early if a change does not
+fit, if a caller waits for the journal, or after AGE_MAX_S. A file that is still open at that moment is *split*: its data is
+sent in a later request than its create, so its `close` must wait for the service (invariant L8). That costs a round trip and an
+upload. Three rules keep splits rare:
 
 - When the batch is full, creates wait until it is sealed.
-- Another change of names that does not fit, such as a link, lets other threads close their files first.
-- The commit of a split file seals the next batch, and may split further files. Creates then wait until it is answered.
+- Any other change of names that does not fit, such as a link, first waits for other threads to close their files.
+- The commit of a split file seals the next batch. If that splits further files, creates wait until the commit is answered.
 """
 
 from __future__ import annotations
@@ -38,7 +39,11 @@ class Batcher:
     def __init__(
         self, link: SessionLink, reached: Callable[[int], asyncio.Future[None] | None], ship: Callable[[], None]
     ) -> None:
-        """`reached` is Journal.reached. `ship` passes the ready part of the journal's queue to the session."""
+        """Create a batcher for a journal.
+
+        `reached` is Journal.reached, which returns a future for the answers up to a version. `ship` passes the ready part of
+        the journal's queue to the session.
+        """
         self.batch: Batch | None = None
         self._link = link
         self._reached = reached
@@ -50,7 +55,7 @@ class Batcher:
         self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
         # For each new file that is still open: the version of its last commit outside its batch, or 0.
         self._late_commits: dict[int, int] = {}
-        self._splitting_commit = 0  # the version of the last commit outside a batch that has split other files
+        self._splitting_commit = 0  # the version of the last commit that has sealed a batch while other files were open
         self._inline_in_a_row = 0
 
     # --- before a change ---
@@ -69,8 +74,8 @@ class Batcher:
         """Return an awaitable that a change of names other than a create must wait for, or None if it may proceed.
 
         `named` has the inodes that the change involves. The wait lets other threads close their new files. But the caller's own
-        thread may be the one that has them open, so the wait lasts at most WRITE_BACK_S, and after a timeout no change waits
-        for the next AGE_MAX_S.
+        thread may be the one that has these files open, so the wait lasts at most WRITE_BACK_S. After such a timeout, no change
+        waits during the next AGE_MAX_S.
         """
         batch = self.batch
         if batch is None or not batch.open_files or not batch.open_files.isdisjoint(named):

@@ -1,12 +1,12 @@
 """Decides when a mount asks for the lease on an existing directory.
 
-A mount asks after a few changes in a row. A directory is contended while other mounts change it or recall it: then the mount
-waits for a quiet time, which doubles with each recall. So mounts that take turns in a directory do not pass a lease back and
-forth. After a refusal, the mount asks again when it has made twice as many changes.
+A mount asks after a few changes in a row. A directory is *contended* if other mounts change it or cause recalls of its lease.
+The mount then waits for a quiet time before it asks, and that time doubles with each recall. So mounts that take turns in a
+directory do not pass a lease back and forth. After a refusal, the mount asks again when it has made twice as many changes.
 
-Removals use the entries that come with a lease, so they qualify sooner: a series of removals justifies leasing a directory of
-any size. A mount that has emptied and removed a directory is probably removing a tree, so it requests the next directories at
-their first removal.
+A lease loads the directory's entries. Removals make use of these entries, so a series of removals justifies leasing a directory
+of any size. A mount that has emptied and removed a directory is probably removing a tree. In the next few directories, it
+therefore asks for the lease at the first removal.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ QUIET_S: Final = 2.0
 QUIET_MAX_S: Final = 60.0
 #: Loading this many entries costs about as much as one change at the service. A large directory needs more changes first.
 ENTRIES_PER_CHANGE: Final = 32
-#: After a directory is removed, this many others are requested at their first removal. `rm -r` may enter several directories
-#: before it removes the next.
+#: After the mount has removed a directory, it asks for a lease at the first removal in each of this many further directories.
+#: One would not be enough, because `rm -r` may enter several directories before it removes the next.
 TREE_DIRECTORIES: Final = 8
 _ANY_SIZE: Final = CHANGES_MAX * ENTRIES_PER_CHANGE
 _HISTORIES_MAX: Final = 20_000
@@ -76,7 +76,7 @@ class Demand:
     def removed(self, ino: int) -> None:
         """Record that this mount has removed an inode, which may be part of removing a tree.
 
-        Only a directory counts from which the mount has been removing entries without a lease.
+        This has an effect only if the inode is a directory from which the mount has been removing entries without a lease.
         """
         if (history := self._histories.get(ino)) is not None and history.removals:
             self._histories.drop(ino)

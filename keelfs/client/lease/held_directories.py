@@ -1,10 +1,11 @@
 """Acquires a mount's exclusive leases, and returns them once the service has all changes (docs/concepts/leases.md).
 
-When an inode leaves the local state, the service answers for it again. Two things must happen first:
+The *local state* is the mount's copy of the leased metadata (local_state.py). When the mount *hands over* an inode, it drops
+the inode from that state, and the service answers requests about it again. Two things must happen first:
 
-- The service must have the inode's changes, or it would return stale data. So reads wait until the journal is answered up to
-  `gate`. Reads that cannot involve a removed inode or the trash wait only for `live_gate`, so that `rm -r` does not end a run
-  in each directory.
+- The service must have the inode's changes, or it would return stale data. So reads wait until the service has answered the
+  journal up to the version `gate`. Reads that cannot involve a removed inode or the trash wait only for `live_gate`, which
+  removals do not advance. Otherwise `rm -r` would have to send its unfinished run in each directory.
 - The service must know whether the file is open here. Otherwise it would delete the data of a removed file.
 """
 
@@ -37,14 +38,14 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
 
 _Answer = asyncio.Future[pb.Response]
-#: A lease is returned after one to two such periods without a change. If the mount died while holding it, other mounts would
-#: have to wait for its session to expire.
+#: A lease is returned after one to two such periods without a change. Keeping it would be a risk: if the mount died, other
+#: mounts would have to wait for its session to expire.
 IDLE_S: Final = 5.0
 # The number of directories returned per frame, and roughly the number of inodes dropped per iteration of the event loop.
 _RETURN_STEP: Final = 1024
 _LISTED_TRASH_MAX: Final = 1024
-#: The minimum number of entries to prefetch in a rotation. Loads normally begin with one entry and then double, which would use
-#: up the quantum.
+#: The minimum number of entries to prefetch in a lease rotation. Loads normally begin with one entry and then double, which
+#: would use up the *quantum*, this mount's short turn with the lease (rotation.py).
 _ROTATION_LOAD_MIN: Final = 48
 
 _MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
@@ -71,14 +72,14 @@ class HeldDirectories:
         self.departures: Overtakes[int] = Overtakes()
         # Marks inodes whose watches end, so that leases in flight can be recognized as stale.
         self._unwatched: Overtakes[int] = Overtakes()
-        self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
+        self.may_spill = False  # whether a pack's data may go into the metadata if its upload fails
         self._link = link
         self._idle_check = Alarm(self._return_idle)
         self._stream: object | None = object()  # identifies the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
         self._renewals: set[_Answer] = set()  # unanswered renewals of quota reservations
-        # For each lease or load in flight: the inodes named by the changes in `_remote` that have finished since it was
-        # requested.
+        # For each request for a lease or for entries that is in flight: the inodes whose records in the answer may be stale. A
+        # change in `_remote` adds its inodes here when it finishes.
         self._touched: dict[object, set[int]] = {}
         # This listener must run before those of the caches, which may ask for the inode again and must not get it from the
         # local state.
@@ -135,7 +136,7 @@ class HeldDirectories:
             self.hand_over(named)
 
     async def _load(self, ino: int, name: bytes) -> None:
-        """Load one name of a partial directory.
+        """Load the entry `name` of a directory that is only partly in the local state (partial_directories.py).
 
         Programs such as `rm` go through a directory in order, so the following entries are prefetched. Their number grows as
         long as changes use them.
@@ -150,8 +151,8 @@ class HeldDirectories:
         touched = self._touched.setdefault(key, set())
         try:
             send = partial(self._link.sender.send, pb.Request(load_entries=load), change=False)
-            # `live_gate` is enough. The service may still list names that were removed locally, but these are resolved, so
-            # `load_entries` ignores them.
+            # Waiting for `live_gate` is enough. The service may still list names that were removed locally. But these names are
+            # *resolved*, which means that the local state is authoritative for them, so `load_entries` ignores them.
             lease = (await self.journal.after(self.live_gate, send)).lease
         finally:
             del self._touched[key]
@@ -166,7 +167,8 @@ class HeldDirectories:
         if rest.list_after == load.list_after:
             partials.add_to_filter(ino, lease.names)
             rest.list_after = lease.list_after if lease.HasField("list_after") else None
-        # The loaded records may predate changes that this mount has sent to the service, so drop the files that those name.
+        # The loaded records may predate changes that this mount has sent to the service, so drop the files that those changes
+        # involve.
         self.hand_over(added.intersection(touched.union(*self._remote.values())) - self.state.directories.keys())
         self.trim()
 
@@ -209,7 +211,7 @@ class HeldDirectories:
         """Load a granted lease into the local state, or return it if it cannot be used.
 
         `touched` has the inodes that this mount may have changed at the service since it requested the lease. `tick` is the
-        tick of `_unwatched` at the time of that request.
+        value of `_unwatched.tick` at that request, which shows whether the directory's watch has ended since.
         """
         # A lease ends with the stream on which it was granted.
         if self._stream is None:
@@ -228,7 +230,8 @@ class HeldDirectories:
             return
         settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
-        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
+        # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
             self.note_trash_listing(lease.ino)
@@ -253,8 +256,8 @@ class HeldDirectories:
     def _return_unwatched(self, notification: pb.Notification) -> None:
         """Hand over an inode whose watch has ended, or a directory of the trash that the service has changed.
 
-        Otherwise the local state would refill the caches. These outlast the lease, and without a watch nothing would invalidate
-        them (invariant L11).
+        Otherwise the local state would refill the mount's caches. Cached entries outlast the lease, and without a watch nothing
+        would invalidate them (invariant L11).
         """
         if ino := notification.watch_ended.ino:
             self.hand_over((ino,))
@@ -265,9 +268,10 @@ class HeldDirectories:
             self._invalidated.add(ino)
 
     def recall(self, target: int) -> None:
-        """Answer a recall. `target` is a directory, recalls.REPORT or recalls.EVERYTHING.
+        """Answer a recall, once the journal has been written back.
 
-        A directory that is not in the local state is being returned already.
+        `target` is the directory to return, recalls.EVERYTHING to return all leases, or recalls.REPORT to return none. A
+        directory that is not in the local state needs no reply, because it is being returned already.
         """
         if target == recalls.EVERYTHING:
             self._forget_all()
@@ -278,7 +282,8 @@ class HeldDirectories:
             if target != self.rotation.directory:
                 self.demand.recalled(target)
             self.hand_over((target,))
-        # The reply waits for the journal. If a slow pack delayed it for a lease period, the leader would revoke the lease.
+        # Speed up the journal, because the reply waits for it. If the slow upload of a pack delayed the reply for a lease
+        # period, the leader would revoke the lease.
         self.journal.hurry()
 
     def hand_over(self, inodes: Iterable[int]) -> None:
@@ -426,6 +431,7 @@ class HeldDirectories:
     def _applied(self, request: pb.Request, response: pb.Response) -> None:
         attr = Attr(response.attr)
         self.state.advance(version_of(attr))
-        # Both the local create and the service's answer have added a hold. Drop one, or the file would never be released.
+        # Both the local create and the service's answer have counted an open handle in the session. Drop one, or the file would
+        # never be released.
         if request.HasField("create"):
             self._link.sender.release(attr.ino)

@@ -1,18 +1,20 @@
 """The journal: the changes that a mount has answered itself and the metadata service has not answered yet.
 
-The service gets all changes of a mount in the order in which the mount made them (invariant L2). The session guarantees that
-for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
-pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
+The service gets all changes of a mount in the order in which the mount made them (invariant L2). Once a request is submitted to
+the session, the session keeps that order: it resends the request after a lost connection, and the service applies it exactly
+once. But a commit cannot be submitted before its pack is stored. It waits in a queue here, and so does every later change.
 
 Changes of names wait in the queue too, until batcher.py seals their batch. They then go as one request.
 
-Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
-changes in flight have been refused, replay.py sends them and the queue one by one.
+Each change refers to its unanswered predecessor, so after refusing one change, the service refuses the later ones too. When all
+these refusals have arrived, a *replay* (replay.py) sends the refused changes and then the queued ones, one by one.
 
-A change is identified by the local version that it made, so an inode's version tells whether the service knows its state.
+Each change creates a new local version, which also identifies the change. So an inode's version shows whether the service has
+the inode's last change.
 
 Invariants
- - `_order` ascends. It begins with the oldest unanswered change, and has all later ones; `_costs` has the unanswered ones.
+ - `_order` has the versions of the oldest unanswered change and of all later changes, ascending. `_costs` has only the
+   unanswered changes.
  - Each unanswered change is in one place: with the session, in `_queue`, in `_failed`, or with the replay.
  - The changes of a batch are next to each other in `_queue`.
 """
@@ -51,11 +53,13 @@ _log = get_logger(__name__)
 
 
 class _Queued(NamedTuple):
-    """A change in the journal's queue: either a local change or a follower.
+    """A change in the journal's queue: either a local change or a *follower*.
 
-    A local change has its `version`, its `batch`, and `attr` and `name` as in LocalChange. A *follower* is a change that the
-    service decides, and that must arrive after the local change `version`. Only a follower has the `answer` that its caller
-    waits for, and the caller's request `id`.
+    A local change was applied by the mount, and `version` identifies it. `attr` and `name` describe the affected inode after
+    the change.
+
+    A follower is a change that the service decides, but that must not overtake the journal. Here `version` identifies the local
+    change that it follows. Only a follower has the `answer` that its caller waits for, and the caller's request `id`.
     """
 
     request: pb.Request
@@ -118,9 +122,10 @@ class Journal:
     def __init__(
         self, link: SessionLink, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
     ) -> None:
-        """`applied` is called with each request that the service has applied, and its response.
+        """Create an empty journal.
 
-        `failed` is called when the service refuses a change, and must prevent further local changes.
+        `applied` is called with each request that the service has applied, and its response. `failed` is called when the
+        service refuses a change, and must prevent further local changes.
         """
         self._link = link
         self._sender = link.sender
@@ -239,7 +244,7 @@ class Journal:
         return answer
 
     def overload(self) -> int:
-        """Return the version whose answer callers should wait for because the journal is too long, or 0 if they need not wait.
+        """If the journal is too long, return the version up to which callers should wait for answers. Otherwise return 0.
 
         Without this backpressure, the journal could grow too long to be written back within a lease period.
         """
@@ -258,7 +263,7 @@ class Journal:
         self._refuse_waiting(error, lambda request: True)
         # A running replay may be waiting for one of the packs that were just abandoned.
         self._pack_ready.set()
-        # If no change is in flight, no failure would start the replay that sets the queued changes aside.
+        # Start the replay that sets the queued changes aside. Normally a failed request starts it, but none may be in flight.
         if self._queue and not self._is_stopped:
             self._fail(self._queue.popleft())
             self._replay_if_due()
@@ -314,7 +319,7 @@ class Journal:
             if not answer.done():
                 answer.set_exception(Refusal(errno.EIO, f"an earlier change was set aside: {self._replay.reason}"))
             return
-        # If this is a retry, the session has overwritten the caller's id, which the takeover records need.
+        # Restore the caller's request id, which the takeover records need. If this is a retry, the session has overwritten it.
         request.id = change.id
         request.after = self._last_seq if self._in_flight else 0
         if request.after:
@@ -422,7 +427,10 @@ class Journal:
             self._replaying = asyncio.create_task(self._run_replay(self._aside_files), name="replay of the journal")
 
     async def _run_replay(self, aside_files: SetAsideFiles) -> None:
-        """Replay the queued changes. They count as answered only at the end, so fsync and umount wait for the copies."""
+        """Replay the queued changes.
+
+        They count as answered only at the end, so that fsync and umount wait until refused files have been set aside.
+        """
         replayed: list[_Queued] = []
         replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, replayed[-1].version))
         while self._queue:

@@ -14,7 +14,7 @@ from keelfs.protos import meta_pb2 as pb
 
 
 class Sending(Protocol):
-    """See RequestSender (session/sender.py). Requests reach the service in the order of these calls."""
+    """The part of RequestSender (session/sender.py) that leases use. Requests reach the service in the order of the calls."""
 
     def send(
         self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None

@@ -23,7 +23,8 @@ from keelfs.protos import meta_pb2 as pb
 
 Answer = Callable[[ReadTxn, Any], pb.Response]
 
-#: Encodes an inode's attributes. Versions in the local state are already shifted (local_state.py).
+#: Encodes an inode's attributes. Unlike the servers, a mount does not shift the versions, because the local state already has
+#: them in their wire form (local_state.py).
 attr_of: Final = partial(encode_attr, shift=0)
 
 _VIRTUAL: Final = (b"keel.", b"system.keel.")  # attributes about accounts and junctions, which only the servers keep
@@ -86,5 +87,5 @@ def _listxattr(txn: ReadTxn, request: pb.ListXattr) -> pb.Response:
     return pb.Response(data=b"".join([name + b"\0" for name in reads.listxattr(txn, request.ino)]))
 
 
-#: The handler of each read that a leaseholder answers. It is the function `_KIND` in this module.
+#: The handler of each kind of read that a leaseholder answers. Handlers are found by name: `_lookup` handles "lookup".
 ANSWERS: Final[dict[str, Answer]] = {kind: globals()[f"_{kind}"] for kind, read in READS.items() if read.lease is Leased.HOLDER}

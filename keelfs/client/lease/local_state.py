@@ -7,9 +7,9 @@ to an inode that is not in the local state; the service answers for that inode. 
 The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
 usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
 
-On the wire, the service's versions are shifted left by VERSION_SHIFT. Local versions count up in the low bits, from a version
-that the service has already applied. So a local change is newer than everything before it, and older than its own copy at the
-servers.
+On the wire, the service's versions are shifted left by VERSION_SHIFT. Local versions count up in the free low bits, starting
+from a version that the service has already applied. So the version of a local change is higher than all earlier versions, and
+lower than the version that the servers will give to the same change.
 """
 
 from __future__ import annotations
@@ -44,11 +44,12 @@ INODES_MAX: Final = 100_000
 VARIABLE_BYTES_MAX: Final = 64 << 20
 #: To free memory, a directory with at least twice this many entries drops this many, instead of returning its lease.
 SHED_ENTRIES: Final = 1024
-#: Beyond this, the oldest contents of small files are dropped. The service or the object store has them.
+#: The limit on the bytes of small files in the local state. Above it, the oldest contents are dropped, and are then read from
+#: the service or the object store.
 CONTENTS_MAX: Final = 64 << 20
 
 _NOTHING: Final = Cost()
-_ANY_SESSION: Final = 1  # not 0, which is the service
+_ANY_SESSION: Final = 1  # a placeholder session ID; 0 would mean that the service itself makes the change
 
 #: The rules of the operations that a mount applies. Using machine.OPS would also import the code that repairs and loads
 #: volumes.
@@ -75,7 +76,11 @@ class _NoBudgets(Removals):
 
 
 class _Unlimited(UsageAccounting):
-    """Accepts everything and counts nothing. The leader keeps headroom below quotas (metaserver/lease/headroom.py)."""
+    """Usage accounting that enforces no quota and counts nothing.
+
+    This is safe because the leader keeps *headroom*, a part of each quota, free for leaseholders
+    (metaserver/lease/headroom.py).
+    """
 
     removals = _NoBudgets()
 
@@ -141,14 +146,15 @@ class _LocalRun(OpenRun):
 class LocalState:
     """The records under a mount's leases.
 
-    - `directories` maps each leased directory to the innermost limit that applies to it (Lease.limit), least recently changed
-      first.
-    - `levels` is the number of levels that the mount may add below each leased directory. The service leaves room for them.
+    - `directories` maps each leased directory to the innermost quota that applies to it (Lease.limit). The least recently
+      changed directory comes first.
+    - `levels` has the number of directory levels that the mount may add below each leased directory. The service leaves room
+      for them under the depth limit.
     - `inodes` has all inodes in the local state.
     - `version` is the version of the last change.
     - `contents_max` limits the bytes of small files that are kept.
-    - `owners` has the users and groups that local changes may charge (footprint.owners), or is None if they may charge any. It
-      is reset when the last lease ends, and whenever the service grants a new lease.
+    - `owners` has the users and groups whose quotas local changes may charge (footprint.owners), or is None if there is no
+      restriction. It is reset when the last lease ends, and whenever the service grants a new lease.
     """
 
     def __init__(self) -> None:
@@ -163,7 +169,7 @@ class LocalState:
         self.subdirectories: set[int] = set()
         self.names: dict[int, bytes] = {}  # one name for each inode, to report which file was set aside
         self.version = 0
-        self.has_limits = False  # False: no directory is under a limit
+        self.has_limits = False  # False guarantees that no leased directory is under a quota
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
         self._volume = 0
@@ -194,7 +200,7 @@ class LocalState:
         return chain
 
     def lacks(self, kind: str, message: Any) -> bool:
-        """Whether the mount has to ask the service before it can make a change of local inodes (HeldDirectories.fetch)."""
+        """Return whether a local change must first fetch a directory entry or quota headroom (HeldDirectories.fetch)."""
         if self.partial.unloaded and self.partial.unknown(self.store, footprint.names(kind, message)):
             return True
         return self.owners is not None and bool(self.unreserved(kind, message))
@@ -222,8 +228,8 @@ class LocalState:
         self._accounting = _Unlimited(settings, _without_ancestors)
         self._begin_run()  # the settings may have changed
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
-        # Forget the reserved owners. The service may have removed this mount's last leased directory and released their
-        # headroom, and this lease can arrive before the answer that shows it.
+        # Forget for which owners headroom was reserved. The service releases that headroom when it removes this mount's last
+        # leased directory, and the new lease can arrive before the answer to that removal.
         self.owners = set() if lease.limits_owners else None
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
@@ -234,7 +240,8 @@ class LocalState:
     def load_entries(self, lease: pb.Lease) -> set[int]:
         """Add the loaded entries of a partial directory, and return their inodes.
 
-        Names that the local state already knows are skipped. It is newer for them, so the load would undo local changes.
+        Names that the local state already knows are skipped. Their local entries may be newer, so loading them could undo local
+        changes.
         """
         records = dict(zip(lease.keys, lease.values, strict=True))
         listing = {key: records.pop(key) for key in list(records) if key.startswith(keys.LISTING)}
@@ -312,7 +319,8 @@ class LocalState:
         if len(listing) < 2 * SHED_ENTRIES:
             return None
         del listing[SHED_ENTRIES:]
-        # The dropped names still exist. They must enter the filter and stop being resolved, or they would count as absent.
+        # The dropped names still exist. Add them to the filter of unloaded names, and stop treating the local state as
+        # authoritative for them (partial_directories.py). Otherwise they would count as absent.
         self.partial.begin(ino, is_listed=True)
         self.partial.add_to_filter(ino, [codec.decode_listing(value)[2] for _, value in listing])
         self.partial.forget_resolved()
@@ -347,7 +355,7 @@ class LocalState:
     # --- changes ---
 
     def apply(self, op: Op, now_ns: int) -> Result:
-        """Apply an operation whose whole footprint is in the local state.
+        """Apply an operation. All inodes that it reads or changes must be in the local state.
 
         Raises FsError if the operation is refused, in which case no record has changed. An inode that has lost its last name
         remains until the caller drops it.

@@ -1,8 +1,8 @@
-"""The store of the state machine in a mount: the metadata that its leases cover, in memory.
+"""The in-memory key-value store on which a mount runs the state machine. It holds the metadata that the mount's leases cover.
 
-The state machine uses some records that a mount does not have. Allocations read as a fixed value: every inode and slice number
-counts as allocated to the session, because the mount takes them from its own ranges. Records that only the servers need are
-discarded: used numbers, orphans, digests and the delete queue.
+The state machine uses some records that a mount does not have. Reading an allocation record returns a fixed value, which
+allocates every inode and slice number to the session. That is safe because the mount takes numbers only from its own ranges.
+Records that only the servers need are discarded: used numbers, orphans, digests and the delete queue.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ class LocalStore:
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
         self._unencoded: dict[bytes, Inode] = {}  # inodes that are encoded only when `get` needs their bytes
-        self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
-        #: The records of the group that was scanned last, until it changes. A listing scans once for each page.
+        self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that can be scanned, grouped by kind and inode
+        #: Caches the sorted records of the group that was scanned last, until that group changes. Otherwise a directory listing
+        #: would sort them again for each page.
         self._sorted: dict[bytes, list[tuple[bytes, bytes]]] = {}
         self.variable_bytes = 0
 

@@ -3,12 +3,13 @@
 Under a lease, the commit of a small file carries its data (`CommitSlices.spills`). The packer collects such commits in a pack,
 uploads the pack as one slice, and rewrites the commits to refer to it. The journal holds them back until then.
 
-`close` has returned by that time, so the data must not be lost, and a recall must not wait for a broken store. If the upload
-fails or takes too long, the commits stay as they are, and the data spills into the metadata. Then the packer pauses: `close`
-waits for the store and reports its errors.
+The program's `close` has returned before the upload, so the data must not be lost. But a lease recall must not wait for a
+broken store either. So if the upload fails or takes too long, the commits are sent unchanged, and their data spills into the
+metadata. The packer then pauses. During the pause, `close` waits for the store and reports the store's errors.
 
-The journal keeps its order, so one user's fsync waits for all users' packs. While several users make changes, packs therefore
-take only a *window* of data, which the store accepts with little delay. Beyond it, writers upload their files themselves.
+The journal is sent in order, so one user's fsync waits for all users' packs. While several users make changes, the data that
+waits in packs is therefore limited to a *window*: the amount that the store accepts with little delay. When the window is full,
+writers upload their files themselves.
 
 On an encrypted volume, a commit's data is encrypted before anything records it. So a spill needs no further step, not even
 after a takeover. Only the pack has the plain data, in memory.
@@ -35,10 +36,11 @@ from keelfs.protos import meta_pb2 as pb
 
 #: How long a pack accepts more files.
 OPEN_S: Final = 0.5
-#: The timeout of an upload, and the shorter timeout once another mount waits for it, which is well within a lease period.
+#: The timeout of an upload is UPLOAD_S. Once another mount waits for the upload, RECALLED_S applies, which is well within a
+#: lease period.
 UPLOAD_S: Final = 10.0
 RECALLED_S: Final = 2.0
-#: The pause after a spill. It doubles with each one, so that a slow store cannot fill the metadata.
+#: The pause after a spill. It doubles with each spill, so that a slow store cannot fill the metadata.
 PAUSES: Final = RetryPolicy(30.0, 3600.0)
 #: How much data may be waiting for the store, and so how much can spill at a time.
 UNSTORED_MAX: Final = 12 << 20
@@ -49,7 +51,7 @@ _COMMITS_MAX: Final = 512
 #: How long the window applies after changes by two users.
 SHARED_S: Final = 600.0
 WINDOW_MIN: Final = 64 << 10
-#: The window shrinks if an upload takes longer than twice the fastest one plus this.
+#: The window shrinks if an upload takes longer than 2 * (the fastest upload's duration) + _DELAY_S.
 _DELAY_S: Final = 0.05
 
 _log = get_logger(__name__)
@@ -59,8 +61,8 @@ _log = get_logger(__name__)
 class FilePack:
     """The commits of small files whose data is uploaded as one slice.
 
-    `first` is the local slice of the first commit, and `parts` has the commits' data. `ready` is set once the commits can be
-    sent, because the pack is stored or has spilled.
+    `first` is the slice number that the first commit's data has in the local state. `parts` has the commits' data. `ready` is
+    set once the commits can be sent, because the pack is stored or has spilled.
     """
 
     slice: int
@@ -126,8 +128,8 @@ class Packer:
         if self._next_slice is not None and self._next_slice < self._slice_ids.floor:
             self._slice_ids.settled(self._next_slice)
             self._next_slice = None
-        # Reserve a number in case the commit starts a new pack. `add` runs after the commit is applied, when it can no longer
-        # be refused.
+        # Reserve a slice number now, in case the commit starts a new pack. In `add` it would be too late, because the commit is
+        # applied by then, and can no longer be refused.
         if self._next_slice is None:
             self._next_slice = self._slice_ids.take()
         fits = size <= self.pack_bytes and self.unstored_bytes + size <= self._unstored_max
@@ -136,9 +138,9 @@ class Packer:
         return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
     def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """Admit an inline commit of a burst (batcher.py) to a pack, which halves the servers' time for it.
+        """Try to admit a commit with inline data to a pack, during a burst of new small files (batcher.py).
 
-        Return its data for `add`, or None if it stays inline.
+        Packing halves the time that the servers spend on the commit. Return the data for `add`, or None if it stays inline.
         """
         piece = commit.slices[0]
         may_spill = not (piece.chunk or piece.pos or self._codec.is_encrypted)
@@ -158,9 +160,9 @@ class Packer:
     def add(self, commit: pb.CommitSlices, parts: list[bytes], is_used: Callable[[int], bool]) -> FilePack:
         """Add a locally applied commit to a pack, and return that pack.
 
-        `is_used` returns whether a file still refers to a local slice. A commit joins a pack only while the pack's first data
-        is in use. Otherwise the pack could be without an owner between two commits, and the service would delete it (invariant
-        L5).
+        `is_used` returns whether a file still refers to a local slice. A commit joins a pack only while the data of the pack's
+        first commit is in use. Otherwise there could be a moment between two commits when no file refers to the pack, and the
+        service would delete it (invariant L5).
         """
         pack, size = self.filling, sum(map(len, parts))
         if pack is None or pack.size + size > self.pack_bytes or len(pack.commits) >= _COMMITS_MAX or not is_used(pack.first):
@@ -193,7 +195,11 @@ class Packer:
                 self._spill_after(pack, RECALLED_S)
 
     def sent(self, pack: FilePack) -> None:
-        """Count a commit of the pack that has gone to the session. After the last one, the pack's number is settled."""
+        """Record that a commit of the pack was submitted to the session.
+
+        After the last commit, the pack's slice number is *settled*, so that its range of numbers may be returned to the service
+        (session/id_ranges.py).
+        """
         pack.commits.pop()  # only the count matters now, not which commit is removed
         if not pack.commits:
             # Settling earlier could return the slice's range before the commits arrive, and the pack would count as garbage.
@@ -226,7 +232,7 @@ class Packer:
         self.on_ready()
 
     def _resize_window(self, unstored_bytes: int, took_s: float) -> None:
-        """Set the window to what the store would accept without delay, and at most to twice `unstored_bytes`."""
+        """Set the window to the amount that the store would accept without delay, but to at most twice `unstored_bytes`."""
         self._fastest_s = min(self._fastest_s, took_s)
         allowed_s = 2 * self._fastest_s + _DELAY_S
         self._window_bytes = max(int(unstored_bytes * allowed_s / max(took_s, allowed_s / 2)), WINDOW_MIN)
@@ -262,7 +268,7 @@ def _point_commits_at(pack: FilePack) -> None:
     offset, sizes = 0, map(len, pack.parts)
     for commit in pack.commits:
         commit.spills = False
-        joins = offset > 0  # the first commit gives the pack its owner
+        joins = offset > 0  # the first commit registers the pack's slice, and later commits join it
         for piece in commit.slices:
             piece.slice, piece.size = pack.slice, pack.size
             piece.off += offset

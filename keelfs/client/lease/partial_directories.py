@@ -1,9 +1,14 @@
 """Leased directories of which a mount has only some entries, because they are large.
 
-The local state answers for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of the
-directory's names rules it out. Once the journal is answered up to `HeldDirectories.live_gate`, no unanswered change involves an
-unknown name. So the service can answer reads of such a name, and a change loads it first. Each load also brings a page of names
-for the filter.
+The local state answers for a name only if it *knows* the name. That is true in three cases:
+
+- The local state has the name's entry.
+- The name is *resolved*: it was loaded or used by a change, so a missing entry means that the name does not exist.
+- A Bloom filter of the directory's names rules the name out.
+
+Reads of an unknown name go to the service, and a change loads the name first. Both wait until the journal is answered up to
+`HeldDirectories.live_gate`, because after that no unanswered change involves an unknown name. Each load also brings a page of
+names for the filter.
 """
 
 from __future__ import annotations
@@ -60,13 +65,16 @@ class PartialDirectories:
             self._weight += _EMPTY_FILTER
 
     def end(self, ino: int) -> None:
-        """Forget a directory whose lease has ended. The caller must advance the gates of HeldDirectories."""
+        """Forget a directory whose lease has ended. This calls `forget_resolved`, whose rule for callers applies here too."""
         if (rest := self.unloaded.pop(ino, None)) is not None:
             self._weight -= rest.weight
             self.forget_resolved()
 
     def forget_resolved(self) -> None:
-        """Forget which names were resolved. The caller must advance the gates of HeldDirectories."""
+        """Forget which names were resolved.
+
+        The caller must advance `gate` and `live_gate` of HeldDirectories, so that reads of these names wait for the journal.
+        """
         self.resolved = set()
 
     def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:

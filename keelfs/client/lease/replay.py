@@ -1,18 +1,20 @@
-"""Sends a journal's changes one by one after the service has refused one, and sets aside what it refuses again (invariant L7).
+"""Replays a journal after the service has refused one of its changes (invariant L7).
+
+The changes are sent again one by one. If the service refuses a change again, the outcome depends on the kind of change:
 
     a name cannot be created    the inode gets another name. It keeps its number, so later changes of it apply as they are
     contents cannot be changed  this and all later changes of the file go into a copy (files/set_aside.py)
     a rename or link fails      no later change may remove or replace the file at its old name
     anything else               the change is skipped, with a warning. It has no data
 
-A change that was not applied may have been meant to keep others out of a file or a directory. That inode, with all below it,
-is *exposed*. The replay applies nothing that the program may have done in reliance on the change:
+A change that was not applied, such as a chmod, may have been meant to keep other users out of a file or a directory. That inode
+and everything below it are then *exposed*. The replay applies nothing that the program may have done in reliance on the change:
 - Writes to an exposed file go into a copy, including writes that are still in the buffer.
-- Nothing moves into an exposed directory. An inode whose change was skipped does not move to another directory, and neither
-  does a directory that may still protect an exposed inode.
+- Nothing is moved into an exposed directory. An inode with a skipped change is not moved to another directory. Neither is a
+  directory whose permissions may still protect an exposed inode.
 - No permissions are widened on the way to an exposed inode, or below it.
 
-Files are reported only at the end, because a later rename may still move a file to where its program wants it.
+Set-aside files are reported only at the end, because a later rename may still give a file its intended name.
 """
 
 from __future__ import annotations
@@ -78,7 +80,7 @@ class JournalReplay:
         self._actual_names: dict[int, Name] = {}  # where inodes are, if not at their intended name
         self._reasons: dict[int, str] = {}  # why an inode did not get its intended name
         self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
-        self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
+        self._unlinked: set[int] = set()  # inodes for which a new hard link was refused
         self._exposed: set[int] = set()  # inodes with a refused change that may have been meant to keep others out
         # Inodes whose location and permissions may be an exposed inode's only protection.
         self._shielding: set[int] = set()
@@ -112,7 +114,10 @@ class JournalReplay:
             await self._replay_update(request, kind, attr)
 
     def forbids(self, request: pb.Request) -> bool:
-        """Return whether a follower (journal.py) must fail, because it depends on a change that was set aside."""
+        """Return whether a follower must fail, because it depends on a change that was set aside.
+
+        A *follower* is a change that was not applied locally, but queued behind the journal for the service to decide.
+        """
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return False
@@ -154,7 +159,8 @@ class JournalReplay:
     async def _hits_unlinked(self, request: pb.Request, kind: str) -> bool:
         """Return whether a change would remove the old name of a file whose new link was refused.
 
-        That could delete the file. If so, the old name is recorded as its actual location.
+        Removing the old name could delete the file. If the result is True, the old name is recorded as the file's actual
+        location.
         """
         name, victim = _last_name(request, kind), footprint.victim(request, kind)
         if victim not in self._unlinked or not await self._resolves_to(name, victim):
@@ -203,7 +209,8 @@ class JournalReplay:
     def _is_file_exposed(self, attr: Attr) -> bool:
         """Return whether a file is exposed.
 
-        A file with several names counts as exposed as soon as any inode is, because one of its names could be below that inode.
+        A file with several hard links counts as exposed as soon as any inode is exposed, because one of the links could be
+        below that inode.
         """
         if attr.fields.nlink != 1 and not stat.S_ISDIR(attr.fields.mode):
             return attr.ino in self._exposed or bool(self._exposed and attr.fields.nlink)
@@ -375,8 +382,8 @@ class JournalReplay:
             # end.
             is_collapse = kind == "fallocate" and request.fallocate.mode == COLLAPSE_RANGE
             draft = await self._begin_copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
-        # This commit would have given its pack an owner. The pack's next commit must do that instead, or it would be refused
-        # too (invariant L5).
+        # This commit would have registered its pack's slice at the service. The pack's next commit must do that instead, or it
+        # would be refused too (invariant L5).
         if first is not None:
             self._ownerless[first.slice] = first.digests
         self._write(draft, request, kind)
@@ -384,7 +391,10 @@ class JournalReplay:
         draft.resize(attr.fields.size)
 
     async def _may_reveal(self, request: pb.Request, kind: str) -> bool:
-        """Whether a change may let others read something: more permissions, another owner, the value of an attribute."""
+        """Return whether a change may reveal something to other users.
+
+        It may do so by widening permissions, changing the owner, or storing the value of an attribute.
+        """
         if kind != "setattr":
             return kind in _REGRANTING
         change = request.setattr
@@ -401,7 +411,8 @@ class JournalReplay:
     def _give_pack_an_owner(self, commit: pb.CommitSlices) -> pb.NewSlice | None:
         """Make a commit the first of its pack, if the original first commit was refused.
 
-        Return the commit's first slice if the commit gives a stored slice its owner, and otherwise None.
+        The first commit registers a stored slice at the service, and its file becomes the slice's first *owner*. Return the
+        slice that this commit registers, or None if it registers none.
         """
         first = commit.slices[0] if commit.slices else None
         if first is not None and first.slice in self._ownerless:

@@ -1,11 +1,12 @@
 """Shares the lease on a contended directory with the other mounts that change it (docs/concepts/leases.md, "Rotation").
 
-A change under a lease costs a fraction of one that the servers decide. So mounts that do little else but change one directory
-finish sooner one after the other, each for a *quantum*. The leader keeps their order (metaserver/lease/rotations.py).
+A change under a lease is much cheaper than a change that the servers decide. So if several mounts do little else but change one
+directory, they finish sooner by taking turns with the lease. One turn is a *quantum*. The leader keeps the queue of waiting
+mounts (metaserver/lease/rotations.py).
 
-Programs that compute between their changes, or that wait for each other, would become slower. So a mount measures its rate of
-changes before it joins, and leaves after the first round in which it was not faster. A *round* is the wait for a quantum,
-and that quantum.
+Taking turns would slow down programs that compute between their changes, or that wait for each other. So a mount measures its
+rate of changes before it joins, and leaves after the first round that does not beat this rate. A *round* consists of the wait
+for a quantum and the quantum itself.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ QUANTUM_S: Final = 0.4
 #: _WAITING_FRACTION of that time waiting for their answers.
 SAMPLE_CHANGES: Final = 12
 _WAITING_FRACTION: Final = 0.2
-#: A mount that sends no request and makes no change for this long has finished.
+#: A mount ends its quantum early if it sends no request and makes no change for this long.
 _IDLE_S: Final = 0.04
 _SAMPLES_MAX: Final = 1024
 
@@ -50,8 +51,8 @@ class _Sample:
 class Rotation:
     """A mount's participation in at most one rotation. Times are on the event loop's clock.
 
-    `directory` is the rotating directory, or 0. `changes` counts the changes in it during this round; the router adds the local
-    ones.
+    `directory` is the directory whose lease rotates, or 0. `changes` counts this mount's changes in that directory during the
+    current round. The Router increments it for changes under the lease.
     """
 
     def __init__(self, link: SessionLink) -> None:
@@ -69,8 +70,9 @@ class Rotation:
     def changed_elsewhere(self, ino: int, *, overlaps: bool) -> None:
         """Record that another mount has changed the directory. `overlaps` means that a change of this mount is in flight.
 
-        Mounts that only alternate gain nothing from a rotation, so contention begins with an overlap. After that every
-        notification counts, because even on a busy mount many arrive between two changes.
+        Mounts whose changes never overlap in time gain nothing from a rotation, so only an overlap marks the directory as
+        contended. After that, every notification extends the contention, because even on a busy mount many notifications arrive
+        while no change is in flight.
         """
         if (sample := self._samples.get(ino)) is not None and (overlaps or sample.contended_until_s > -math.inf):
             sample.contended_until_s = self._clock() + QUIET_S
@@ -102,8 +104,8 @@ class Rotation:
     async def await_quantum(self) -> bool:
         """Wait while the mount is in the queue, and return whether it has the quantum.
 
-        Changes wait here rather than at the leader. A create that waited there would be an open in flight, which holds back the
-        session's releases, and soon all its requests (session/session.py).
+        Changes wait here rather than at the leader. A create that waited at the leader would count as an open in flight. During
+        an open, the session cannot report closed files, and soon holds back all its requests (session/session.py).
         """
         if self._queued is not None and not self.has_quantum:
             await asyncio.wait([self._queued])
@@ -115,10 +117,12 @@ class Rotation:
         self.directory, self.has_quantum = 0, False
 
     def _may_wait(self, ino: int) -> bool:
-        """Whether changes may wait for a quantum: only if the kernel caches no name of the directory.
+        """Return whether changes may wait for a quantum. They may only if the kernel caches no name in the directory.
 
-        A waiting change keeps the kernel's lock on its directory. The invalidation of a cached name needs that lock, so it
-        would delay all acknowledgements of this mount. The names of a contended directory expire soon."""
+        A waiting change holds the kernel's lock on its directory. Invalidating a cached name needs the same lock, so the wait
+        would delay all of this mount's acknowledgements of invalidations. The cached names of a contended directory expire
+        soon.
+        """
         return not any(self._link.events.caches_names.ask(ino))
 
     async def _take_part(self, unleased_s: float) -> None:
@@ -135,7 +139,8 @@ class Rotation:
                 is_faster = self.changes * unleased_s > self._clock() - began_s
                 was_ever_faster |= is_faster
                 should_continue = is_faster and is_busy and self._may_wait(self.directory)
-            # One slow round may be chance. After LEAVE the mount can join again, and it gives up if that round is slow too.
+            # A single slow round may be chance, so a mount that was faster before sends LEAVE, and can join again. It sends
+            # GIVE_UP only if its first round after joining is slow.
             if members:
                 await self._ask(pb.RotateLease.LEAVE if was_ever_faster else pb.RotateLease.GIVE_UP)
         self.directory = 0

@@ -1,10 +1,10 @@
 """Decides who answers a request: this mount from its local state, or the metadata service (docs/concepts/leases.md).
 
-A change is local if the mount holds its whole footprint. It is applied, answered and added to the journal. A local refusal is
-final, because no other mount can have changed anything.
+A change is local if the mount's leases cover its whole *footprint*: the inodes that it reads or changes. A local change is
+applied, answered and added to the journal. A local refusal is final, because no other mount can have changed these inodes.
 
-Otherwise the mount may first ask for the missing directories (demand.py). If the change still is not local, the mount hands
-over the part of the footprint that it holds, and the change follows the journal to the service.
+Otherwise the mount may first ask for leases on the missing directories (demand.py). If the change is still not local, the mount
+drops the footprint's inodes from its local state, and sends the change to the service behind the journal.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class Router:
     def read(self, request: pb.Request) -> _Answer:
         kind = request.WhichOneof("op") or ""
         message = getattr(request, kind, None)
-        # Take the tick now: an inode can leave the local state while the request waits for the journal.
+        # `tick` lets `_overlay_local_attrs` detect inodes that leave the local state from now on. Read it here, because an
+        # inode can leave while the request waits for the journal.
         tick = self.held.departures.tick
         if local_reads.sums_up(kind, message):
             # Any local change may affect the answer, so the service must have the whole journal first.
@@ -127,22 +128,23 @@ class Router:
         """Return the version up to which the service must have the journal before it can answer a read of this inode.
 
         Changes are numbered by the version that they give to inodes. Suppose change 7 writes `a`, change 8 removes `b`, and
-        change 9 creates `c`. To read `a`, the service needs change 7. `b` has left the local state, so a read of it waits for
-        the gate, which is 8. Neither read waits for 9.
+        change 9 creates `c`. To read `a`, the service needs change 7. `b` has left the local state, so a read of `b` waits for
+        `held.gate`, the last change that may concern such an inode. Here that is 8. Neither read waits for 9.
         """
         if ino not in self.state.inodes:
             return self.held.live_gate if ino in self.state.subdirectories else self.held.gate
         last_change = min(self.state.inode(ino).version, self.journal.last)
         if not request.HasField("lookup"):
             return max(self.held.gate, last_change) if request.HasField("readdir") else last_change
-        # The name resolves to an inode outside the local state. Only ".." and the trash also depend on changes after
-        # `live_gate`.
+        # The name resolves to an inode outside the local state. Only ".." and the trash can depend on removals. For other names
+        # it is enough to wait for `live_gate`, which ignores removals.
         return max(self.held.gate, last_change) if request.lookup.name in (b"..", trash.NAME) else self.held.live_gate
 
     def _read_locally(self, kind: str, message: Any) -> _Answer | None:
         """Answer a read from the local state, or return None if only the service can answer it."""
         handler = local_reads.ANSWERS.get(kind)
-        if handler is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
+        # Compaction (`owners`) needs to see the packs, but the local state has their data inline.
+        if handler is None or (kind == "read_slices" and message.owners):
             return None
         if kind == "readdir" and (message.ino in self.state.partial.unloaded or message.HasField("from_name")):
             return None
@@ -151,7 +153,7 @@ class Router:
         try:
             response = handler(self.state.store, message)
         except errors.FsError as refusal:
-            # In a partial directory, a missing entry may just not be loaded. ENOENT would hide a file that exists.
+            # In a partly loaded directory, a missing entry may just not be loaded yet. ENOENT would hide a file that exists.
             if (
                 kind == "lookup"
                 and refusal.errno == errno.ENOENT
@@ -166,8 +168,8 @@ class Router:
             # The service evicts files from the trash even under a lease. It must see the open, or it could delete an open file.
             if (ino := Attr(response.attr).ino) in self.state.in_trash:
                 return None
-            # The session adds holds only for the service's answers. Without one, the file would not be reported as open when it
-            # leaves the local state.
+            # Count the open handle here, because the session counts only opens that the service answers. Otherwise the file
+            # would not be reported as open when it leaves the local state.
             self._link.session.hold(ino)
         return self._done(response)
 
@@ -256,10 +258,11 @@ class Router:
 
     async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
         await self.held.fetch(kind, getattr(request, kind), named)
-        return await self.change(request, may_acquire=named[0] in self.state.in_trash)  # the name may be a subdirectory
+        # In the trash, allow another lease request, because the loaded name may turn out to be a subdirectory.
+        return await self.change(request, may_acquire=named[0] in self.state.in_trash)
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
-        """Return how many bytes of the journal's window (footprint.WINDOW_BYTES) a change of local inodes uses.
+        """Return the cost of a local change in bytes. All unanswered changes together may cost footprint.WINDOW_BYTES.
 
         Return None if the change cannot be applied locally now: either the service must decide it, or an entry or quota
         headroom must be fetched first.
@@ -277,10 +280,11 @@ class Router:
                 return None
         if state.lacks(kind, message) or (kind == "mkdir" and state.levels.get(message.parent, 1) < 1):
             return None
-        # Changes of a file with more names would take the service too long during a recall.
+        # Limit the hard links of a leased file. With more names, the service would take too long to apply the file's changes
+        # during a recall.
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
             return None
-        cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
+        cost_bytes = len(message.value) if kind == "setxattr" else 0  # charging for the value bounds the journal's memory
         if state.owners is not None or (state.has_limits and any(map(self._is_limited, named))):
             cost_bytes = footprint.cost_bytes(state.store, kind, message)
         # The leader keeps only WINDOW_BYTES of quota free for this mount (invariant L3). Beyond that, it might have to refuse a
@@ -428,8 +432,9 @@ class Router:
         if (reads := request.note_reads).inodes and self.state.inodes:
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # Three kinds of requests bypass the journal: independent changes, allocations, and lock requests that may wait. The
-        # caller of such a lock request needs its seq at once, and has already waited for the journal itself. An allocation that
-        # also returns ranges is excluded, because it must not overtake the commits that use them.
+        # caller of such a lock request needs the request's seq at once, and has already waited for the journal. An allocation
+        # that also returns ranges of numbers does not bypass it, because it must not overtake the commits that use these
+        # numbers.
         only_takes_numbers = kind == "allocate_ids" and not request.allocate_ids.returned
         if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
@@ -440,7 +445,8 @@ class Router:
 
     def _send(self, request: pb.Request, kind: str) -> _Answer:
         """Send a change after the journal."""
-        # Such a change copies what the service has applied when it arrives, so the journal must be answered, not merely sent.
+        # Some changes, such as a clone, copy the service's state as it is when they arrive. For these, the journal must be
+        # answered first, not merely sent.
         if kind in _SUMMING_UP:
             return self.journal.after(self.journal.last, partial(self.journal.send, request))
         return self.journal.send(request, urgent=kind != "note_reads")

@@ -20,7 +20,7 @@ class Acknowledger:
     """Acknowledges the invalidations of one stream."""
 
     def __init__(self, sender: RequestSender, events: SessionEvents) -> None:
-        self._holds_until = 0  # the last notice that invalidated an open file which the service does not hold yet
+        self._holds_until = 0  # the last notice that invalidated a file whose open the service does not know of yet
         self._sender = sender
         self._events = events
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
@@ -28,8 +28,8 @@ class Acknowledger:
 
     def take(self, frame: pb.ServerFrame) -> None:
         """Acknowledge a frame, now or when its invalidations are in effect."""
-        # The service does not know of a cached open. Unless the acknowledgement announces that an Open follows, it could free a
-        # removed file that is open here (invariant L6).
+        # The service does not know of a cached open, so it could free a removed file that is open here (invariant L6). To
+        # prevent that, the acknowledgement announces with `holds_follow` that an Open request follows.
         if any(self._events.holds_follow.ask(frame.notifications)):
             self._holds_until = frame.notice
         # Wait until the kernel has dropped the old state too. Otherwise the other mount's change could return while programs
@@ -65,7 +65,7 @@ class Acknowledger:
 async def _wait_for_all(waits: list[Awaitable[None]]) -> None:
     """Wait for all awaitables.
 
-    This wrapper is needed because a cancelled `gather` future does not report `cancelled()`, so its frame would be
-    acknowledged.
+    This wrapper is needed because a cancelled `gather` future does not report `cancelled()`. `_finished` would then acknowledge
+    a frame whose invalidations are not in effect.
     """
     await asyncio.gather(*waits)

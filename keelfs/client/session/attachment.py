@@ -1,4 +1,4 @@
-"""The leader's answer to an attach. Each new stream has a new Attachment."""
+"""The leader's answer to an *attach*, the first message of a stream. Each new stream has a new Attachment."""
 
 from __future__ import annotations
 
@@ -21,16 +21,18 @@ class Attachment:
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
     ttl_s: float = 0.0  # a silent session expires after this time
-    certificate_expires_s: int = 0  # as in Attached
+    certificate_expires_s: int = 0  # when the client's certificate or its CA expires (for a token, the signer's), or 0
     #: Whether the volume has any byte limit (files/quota_reservation.py).
     limited: bool = False
-    #: Whether the service keeps a removed file for this session until its Open has had time to arrive (files/open_cache.py).
+    #: Whether cached opens are allowed. If so, the service keeps a removed file until this session has had time to report that
+    #: the file is open (files/open_cache.py).
     cached_opens: bool = False
-    #: Whether the client has lost the right to cache. No change of another mount waits for it then.
+    #: Whether the client has lost the right to cache. If so, other mounts' changes do not wait for this client.
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, snapshot numbers are never reused.
     snapshot: int = 0
-    #: The stamps of the open files that the new stream watches, by inode (files/kept_pages.py).
+    #: A version stamp for each open file that the new stream watches, by inode. The stamps show which files have changed while
+    #: the client was disconnected (files/kept_pages.py).
     stamps: dict[int, int] = field(default_factory=dict)
 
     @classmethod

@@ -5,8 +5,8 @@
   get a renewal.
 - The lease cannot lapse before the stream has delivered an answer, because nothing is cached until then. So each stream makes
   progress, even if the cluster needs longer than a lease for every answer.
-- A lease that *rests* is renewed only when it is needed. Its lapse does no harm, because every use waits for a renewal, and so
-  for the notifications before that.
+- The lease of an idle mount may *rest*: it is then renewed only on demand. A resting lease may safely expire, because the next
+  use of the caches waits for a renewal, which arrives after all earlier notifications.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from typing import Final
 
 from keelfs.protos.lease_times import LINK_AGE_S, TRUSTED_S
 
-#: The interval between renewals. It is slightly less than two ticks (redial.py), so that every second tick sends a renewal.
+#: The interval between renewals. It is slightly less than twice the timer's period (TICK_S in redial.py), so that every second
+#: tick sends a renewal.
 RENEW_S: Final = 0.9
 
 #: The clock for leases, in seconds. The event loop's clock is cached and stops while the machine is suspended, so it could make
@@ -55,7 +56,8 @@ class CacheLease:
     def is_refused(self, now_s: float) -> bool:
         """Return whether a renewal has been unanswered for longer than it would be valid.
 
-        A resting lease waits twice as long, because it can follow a late renewal with another.
+        For a resting lease, the limit is twice as long, because the mount can send a second renewal if the first is granted too
+        late.
         """
         return self._renewal_sent_s is not None and now_s >= self._renewal_sent_s + TRUSTED_S * (1 + self.rests)
 
@@ -78,7 +80,7 @@ class CacheLease:
     def ask(self, now_s: float) -> bool:
         """Return whether the caller must send a renewal now, and if so, record it as sent.
 
-        At most one renewal is in flight, so that a grant can be matched to the time of its request.
+        At most one renewal is in flight, so that its answer can be matched to the time at which it was sent.
         """
         if self.overdue_s(now_s) < 0:
             return False
@@ -88,8 +90,9 @@ class CacheLease:
     def renewed(self) -> None:
         """Extend the lease after the leader has granted the renewal."""
         if self._renewal_sent_s is not None:
-            # Count from the request. Counted from a delayed answer, the lease could outlast the leader's wait for this mount.
-            # A resting lease is shorter, because a proxy grants it under a link lease that may be LINK_AGE_S old.
+            # Count from when the renewal was sent. Counted from a delayed answer, the lease could outlast the leader's wait for
+            # this mount. A resting lease is LINK_AGE_S shorter, because a proxy grants it at once, and the proxy's own lease
+            # from the leader may be that old.
             self._until_s = self._renewal_sent_s + TRUSTED_S - LINK_AGE_S * self.rests
             self._renewal_sent_s = None
             # `lapses_s` stays infinite until the lease has been used.

@@ -1,4 +1,6 @@
-"""Makes a mount use renewed certificates, and warns before the one in use, or its grant, expires.
+"""Makes a mount use renewed certificates, and warns before the current certificate or the mount's grant expires.
+
+The mount reacts to changes of its credential files as follows:
 
     a new certificate     reconnect, once the leader has accepted it on a trial connection
     a new token           the same, if another certificate signed it; otherwise it is used when the old one expires

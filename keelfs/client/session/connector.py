@@ -2,11 +2,12 @@
 
 - A lost stream is not an error: the session is resumed (dialer.py finds the node, redial.py decides when and in which order),
   and unanswered requests are sent again.
-- A client moves by itself when a better node would serve it (placement.py).
-- A session that has expired is woken: only its locks and holds are lost. If the server no longer has it, the client attaches
-  with a new one. Then requests that may have taken effect, or that depend on the old one (commits of data), fail with EIO.
-- If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. It
-  keeps asking, slowly, and continues with a new session when the grant, its directory or a valid token is back.
+- A client *moves* by itself: it switches to another node if that node would serve it better (placement.py).
+- A session that has expired is woken, and loses only its locks and the server's record of its open files. If the server no
+  longer has the session, the client attaches with a new one. Requests then fail with EIO if they may have taken effect, or if
+  they depend on the old session, as commits of data do.
+- If the server denies access DENIALS times in a row, the client gives the session up, and all requests fail with EACCES. The
+  client keeps retrying slowly. It continues with a new session once the grant, the grant's directory or a valid token is back.
 
 Each of these steps emits `reset`, with a reason from events.py.
 """
@@ -42,7 +43,7 @@ from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos.lease_times import CACHED_S
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
-DENIALS: Final = 3  # about two seconds, so that a slightly late token does not end the session
+DENIALS: Final = 3  # this many attempts take about two seconds, so a slightly late token does not end the session
 _MOVED: Final = "no node answers; if all have new addresses, write those into this file"
 
 _log = get_logger(__name__)
@@ -80,7 +81,8 @@ class Connector:
         self._last_logged = ""  # the last message about certificates and similar problems
         self._last_logged_s = float("-inf")
         self._needs_session = False
-        self._has_gone_back = False  # the server has reported "gone-back" since the last stream
+        # Whether the server has reported "gone-back" since the last stream: its state lacks changes that this client has seen.
+        self._has_gone_back = False
         self.was_told_gone_back = False  # the server has reported "gone-back" at any time
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
@@ -138,7 +140,8 @@ class Connector:
             while True:
                 if review is None and (self._dialer.placement.preference != LEADER or self._dialer.is_proxied):
                     review = reviewing.start(self._review())
-                # The first frame on the new stream lets other mounts' changes return, so stale pages must be dropped before it.
+                # Once this client sends a frame on the new stream, other mounts' changes no longer wait for its old lease. So
+                # the kernel's stale pages must be dropped first.
                 for waiting in filter(None, self._events.before_stream.ask()):
                     # The wait has a timeout, because it may be blocked by a request that itself needs the stream.
                     with contextlib.suppress(TimeoutError):
@@ -169,7 +172,9 @@ class Connector:
             await stream.close()
 
     async def _review(self) -> None:
-        """Periodically move to a better node: to one that is new or has recovered, or away from a new leader.
+        """Periodically check for a better node, and move the session there.
+
+        A node may be better because it is new or has recovered, or because the current node has become the leader.
 
         The intervals are random, so that clients do not all move at once. Each review also replaces a standby connection that
         was used or lost.
@@ -177,7 +182,8 @@ class Connector:
         placement, timeouts, node = self._dialer.placement, self._timeouts, None
         while True:
             if node is not None:
-                await self._clock.sleep(timeouts.return_s)  # the move may use the standby connection
+                # Let the move finish before the standby connection is replaced, because the move may use it.
+                await self._clock.sleep(timeouts.return_s)
             if self._receiver.connected:
                 await self._dialer.stand_by()
             every_s = timeouts.review_s * placement.slowdown if placement.preference in (AUTO, LEADER) else timeouts.return_s
@@ -243,7 +249,7 @@ class Connector:
             url=str(self._url),
             leader=str(connection.address),
         )
-        # This must precede the check below, because listeners add the holds of cached opens.
+        # Emit this before the check below, because listeners add the files of cached opens to the session's open files.
         self._events.reset.emit(LOST)
         # If a file was opened after the attach was sent, the new leader does not know of it, and could free it. Attach again
         # with the complete list.
@@ -294,8 +300,8 @@ class Connector:
             self._log_failure(failure)
             await self._clock.sleep(AFTER_DENIAL.first_s)
         elif verdict is not None and had_session:
-            # Whatever the verdict, first try to wake the session, which preserves its unanswered changes. Begin a new
-            # session only if that is refused too.
+            # The service has refused the session. Whatever the reason, first try to wake the session, which preserves its
+            # unanswered changes. Begin a new session only if that is refused too.
             self._has_gone_back |= verdict.reason == "gone-back"
             self.was_told_gone_back |= self._has_gone_back
             if self._session.is_dormant:
@@ -320,8 +326,8 @@ class Connector:
 
     def _reattach(self, connection: AttachedStream) -> None:
         old, new = self._attachment, Attachment.parse(connection.attached)
-        # The inode numbers that programs hold would refer to other files in another volume. A new cluster reuses volume IDs, so
-        # compare the UUID too. A process that resumes another's session has no old settings to compare.
+        # Check that this is still the same volume, or the inode numbers that programs hold would refer to other files. A new
+        # cluster reuses volume IDs, so compare the UUID too. After a takeover, this process has no old UUID to compare.
         is_same = new.volume_id == old.volume_id and (new.settings.uuid == old.settings.uuid or not old.settings.store_url)
         if not is_same or new.root != old.root:
             kind = "directory" if is_same else "volume"
@@ -331,7 +337,8 @@ class Connector:
         if self._denials >= DENIALS:
             self._sender.error = None
             self._events.reset.emit(EXPIRED)  # emitted again, because only now can open files be reopened
-        # The state may have lost synced changes. Without this event, programs would keep writing after data that is gone.
+        # The state may have lost synced changes. Without this event, programs would keep writing to files whose earlier data is
+        # gone.
         if not self._session.id and (self._has_gone_back or new.session_cluster != old.session_cluster):
             self._events.gone_back.emit()
         self._denials, self._has_gone_back = 0, False

@@ -3,22 +3,24 @@
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
               no answer yet, after stagger_s, or refused ──────────> the next address in parallel
 
-- If no node serves, a client tries the addresses in its note (node_note.py). These attaches name the cluster that the client
-  has used, so that another cluster at such an address refuses them.
-- If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: as a proxy or a tunnel.
-- A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
+- If no node serves, a client tries the addresses in its *note*, a saved list of the cluster's nodes (node_note.py). These
+  attaches carry the ID of the client's cluster, so that another cluster at such an address refuses them.
+- A node that does not lead answers with a *hint*: the leader's address. If the leader cannot be reached, the nodes that have
+  sent the hint are asked again, this time to serve as a proxy or a tunnel (a *detour*).
+- A client that may use any node tries the nodes in the order of their rank (placement.py). After a failure, it first tries the
+  node of its standby connection.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
 - After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only add work. So the
   timeouts grow by SESSION_S for each session of the cluster. They grow twice as much on a connection that is already open: if
   thousands of clients gave up, their TLS handshakes would take the CPU time that their attaches are waiting for.
-- A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
-  connection (a wrong certificate, another protocol) does not.
-- Another Raft group may have been restored from before the volume was created. So it cannot declare the volume gone, unless the
-  group in use has referred the client away.
+- A *verdict* is a refusal by the service itself, such as "no such volume". It ends the search, because every node would give
+  the same answer. An error of one connection (a wrong certificate, another protocol) does not end the search.
+- "No such volume" from another Raft group is not a verdict, because that group may have been restored to a time before the
+  volume was created. It counts only if the client's own group has referred the client elsewhere.
 - An attempt that was cancelled, disconnected or refused by a proxy may still reach the leader at any later time, and would
-  replace the live stream. So searches are numbered. A leader refuses the remaining attempts of a search once it has received a
-  frame on one of its streams, or once a later search has attached.
+  replace the live stream. So searches are numbered. The leader refuses further attempts of a search once a stream of that
+  search has carried a frame, or once a later search has attached.
 """
 
 from __future__ import annotations
@@ -47,10 +49,11 @@ _log = get_logger(__name__)
 
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
-# An open connection extends a wait by at most this fraction of the session's TTL. Its node may be dead, and the session must
-# not expire meanwhile.
+# The extra wait on an already open connection is at most this fraction of the session's TTL. The node may be dead, and the
+# session must not expire meanwhile.
 _TTL_PART: Final = 1 / 6
-# An ID that no session has. A proxy treats it as one of its own, and refuses it without asking the leader.
+# An ID for probes, which no session has. It is in the range of a proxy's own sessions, so a proxy refuses it without asking the
+# leader.
 _NO_SESSION: Final = 2**63 - 1
 _NO_SESSION_AT_LEADER: Final = 2**61  # another ID that no session has, but about which a proxy must ask the leader
 
@@ -90,7 +93,8 @@ class NotFound(ClientError):
     def is_crowded(self) -> bool:
         """Whether the failures suggest the overload that follows a failover.
 
-        That is the case if one node did not answer in time, and another node names it as the leader or resets connections.
+        That is the case if one node did not answer in time, and another node either names the silent node as the leader or
+        resets connections.
         """
         silent = {address for address, ended in self.failures if ended.pending}
         is_busy = any(ended.reset or ended.hint in silent for _, ended in self.failures)
@@ -146,7 +150,9 @@ class Dialer:
         self._is_referred_away = False  # the Raft group in use has referred the client to another
         self._ttl_s = 0.0
         self._own_note = access.note if access.owns_note else None
-        self._cluster, self._port_shift = "", 0  # as in the last Attached
+        # From the last attach: the cluster's ID, and how far the ports of the volume's Raft group are above those of the first
+        # group.
+        self._cluster, self._port_shift = "", 0
         self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
     @property
@@ -263,8 +269,8 @@ class Dialer:
     async def _move_new_session(self, connection: AttachedStream) -> AttachedStream:
         """Move a new session to a better node, if one accepts it. Return the stream to use.
 
-        This resumes the session rather than repeating the first attach, which would open a second session if it arrived late at
-        a new leader.
+        The attach at the better node resumes the session. If it repeated the first attach instead, it could arrive late at a
+        new leader, and open a second session.
         """
         attach = pb.Attach()
         attach.CopyFrom(connection.attach)
@@ -301,8 +307,8 @@ class Dialer:
     ) -> AttachedStream:
         attach = self._attach()
         avoid = self._current if others_only else None
-        # Another address may resolve to the current leader. Reusing the search number makes it refuse the attach, which would
-        # otherwise replace the live stream.
+        # Another address may resolve to the current leader. Reuse the search number, so that this leader refuses the attach.
+        # Otherwise the attach would replace the live stream.
         if others_only:
             attach.any_node, attach.search = False, self._current_search
         ranked = [address for address in self.placement.ranked() if address != self._lost]
@@ -429,7 +435,7 @@ class Dialer:
     def _classify(self, address: Address, ended: StreamEnded) -> StreamEnded:
         """Record a referral, and return the error that the search should act on.
 
-        "No such volume" is downgraded from a verdict if it comes from another Raft group, whose state may predate the volume.
+        "No such volume" does not count as a verdict if it comes from another Raft group, whose state may predate the volume.
         """
         is_own_group = self._current is None or address in (self._current, *self.placement.nodes)
         if ended.referral:

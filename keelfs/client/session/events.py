@@ -1,7 +1,7 @@
 """The events of a session, to which the other parts of a client subscribe.
 
-Listeners run on the event loop, and must not depend on each other's order. Only the parts of the MetaClient itself are sure
-to run first: its attachment and its leases are current when any other listener runs.
+Listeners run on the event loop, and must not depend on each other's order. The only guarantee is that the MetaClient's own
+listeners run first. So its attachment and its leases are up to date when any other listener runs.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Event(Generic[P, R]):
 
 class SessionEvents:
     def __init__(self) -> None:
-        #: The leader has accepted an attach. The session's number is still the old one: 0 if the session is new.
+        #: The leader has accepted an attach. `Session.id` is not updated yet, so it is 0 if the session is new.
         self.attached: Event[[Attachment], None] = Event()
         #: A new stream is ready to send frames.
         self.stream_started: Event[[], None] = Event()
@@ -62,12 +62,12 @@ class SessionEvents:
         self.reset: Event[[str], None] = Event()
         #: The session is over, and its unanswered requests have failed with this error.
         self.session_ended: Event[[FsError], None] = Event()
-        #: A new session begins in a state that may lack changes which were synced in the last one.
+        #: A new session begins, and the service may have lost changes that the previous session had synced.
         self.gone_back: Event[[], None] = Event()
 
         #: An invalidation, a recall, or an update on locks or quotas. It is emitted before the answers of the same frame.
         self.notification: Event[[pb.Notification], None] = Event()
-        #: The notifications of a frame again, after its answers.
+        #: A frame's answers have been delivered. The argument repeats the frame's notifications.
         self.frame_delivered: Event[[Sequence[pb.Notification]], None] = Event()
         #: Objects wait to be deleted.
         self.deletes_waiting: Event[[], None] = Event()
@@ -76,19 +76,20 @@ class SessionEvents:
 
         #: Asked before the session is resumed. Listeners return the versions of open files, for Attach.seen_files.
         self.seen_files: Event[[], Sequence[pb.SeenFile]] = Event()
-        #: Asked before the first frame on a stream, which lets other mounts' changes return. Listeners return an awaitable that
-        #: delays the frame, or None.
+        #: Asked before the first frame is sent on a new stream. After that frame, other mounts' changes no longer wait for the
+        #: old stream's lease. Listeners return an awaitable that delays the frame, or None.
         self.before_stream: Event[[], Awaitable[None] | None] = Event()
-        #: Asked before the lease on the caches rests. Listeners return whether cached state may be used without a call of
-        #: `check_lease`.
+        #: Asked before an idle client stops renewing the lease on its caches (cache_lease.py). A listener returns True if
+        #: renewals must continue, because its cached state can be used without a call of `check_lease`.
         self.needs_lease: Event[[], bool] = Event()
         #: Asked before invalidations are acknowledged. Listeners return an awaitable that completes when the invalidations are
         #: in effect, or None if they already are.
         self.in_effect: Event[[Sequence[pb.Notification]], Awaitable[None] | None] = Event()
-        #: Asked before invalidations are acknowledged. Listeners return whether these affect an open file whose Open the
-        #: service may not have received yet.
+        #: Asked before invalidations are acknowledged. Listeners return whether the invalidations affect a file that is open
+        #: here, although the service may not know that yet.
         self.holds_follow: Event[[Sequence[pb.Notification]], bool] = Event()
-        #: Asked before changes wait for a quantum: whether the kernel uses names of this directory without a lookup.
+        #: Asked before changes wait for this mount's turn in a lease rotation. Listeners return whether the kernel has cached
+        #: names in this directory.
         self.caches_names: Event[[int], bool] = Event()
         #: Asked before a directory is prefetched: whether its lease rotates, so that the entries would soon be dropped.
         self.is_rotating: Event[[int], bool] = Event()

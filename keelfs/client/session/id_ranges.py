@@ -1,8 +1,9 @@
 """Inode and slice numbers, which the metadata service allocates in ranges, so that taking one seldom waits.
 
-Each number is issued once. A range belongs to the session that requested it: when the session ends, `clear` drops the rest. A
-slice number is settled once the slice is committed or never will be. When all numbers of a range are settled, it is returned
-with the next allocation. The service then knows that any uncommitted objects left in that range are garbage.
+Each number is issued once. A range belongs to the session that requested it: when the session ends, `clear` drops the unused
+numbers. A slice number is *settled* once the slice is committed, or is certain never to be committed. When all numbers of a
+range are settled, the next allocation request returns the range. The service then knows that any uncommitted objects left in
+that range are garbage.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ class IdRanges:
     def take(self, *, checkable: bool = False) -> int | None:
         """Return a number never issued before, or None if there is none right now (an allocation is then in flight).
 
-        Set `checkable` to get a slice number for a copy that the leader is to check.
+        Set `checkable` for a slice of a compaction that the leader must verify against the original data (CheckCopy in
+        meta.proto).
         """
         while (number := self._take_any()) is not None and self._kind == SLICES and is_checkable(number) != checkable:
             # A skipped number must be settled too, or its range would never be returned.

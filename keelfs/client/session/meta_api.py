@@ -61,18 +61,20 @@ class MetaApi(Protocol):
     def check_lease(self) -> Awaitable[None] | None:
         """Check the lease before the caches are used, and emit `reset` if it has lapsed.
 
-        If the lease is resting and needs a renewal, return an awaitable that the caller must await first. Callers that cannot
-        wait must keep the lease from resting, through `events.needs_lease`.
+        An idle client's lease may *rest*, which means that it is renewed only on demand. If such a renewal is needed, return an
+        awaitable that the caller must await first. Callers that cannot wait must keep the lease from resting, through
+        `events.needs_lease`.
         """
 
     def trusted_s(self) -> float:
         """Return the seconds left on the latest stream's lease, even if that stream has ended.
 
-        For that long, other mounts' changes to anything that the stream has watched wait for this mount.
+        For that long, another mount cannot complete a change of anything that the stream has watched, unless this mount
+        acknowledges it.
         """
 
     def drained(self) -> asyncio.Future[None] | None:
-        """Like `settled`, but leaves it to fsync to report lost changes."""
+        """Like `settled`, but the future does not raise for lost changes. The next fsync still reports them."""
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         """Return a future that completes once a crash would leave a new file whole or absent, or None if that is true already.

@@ -71,7 +71,7 @@ class LeaseRouter(Protocol):
     def covers(self, ino: int) -> bool:
         """Whether a lease lets the mount open and change the inode by itself."""
 
-    # as in MetaClient
+    # MetaClient delegates to these methods. Most of them are documented in meta_api.py.
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
     def drained(self) -> asyncio.Future[None] | None: ...
@@ -221,7 +221,7 @@ class MetaClient:
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         if self.router is None:
             return self.sender.submit(request, False, self._timeouts.read_s)
-        if self.attachment.terms.squash:  # a local answer must be the one that the server would give
+        if self.attachment.terms.squash:  # map the user here, so that a local answer matches the server's
             self.attachment.terms.map_user(request, change=False)
         return self.router.read(request)
 
@@ -248,8 +248,8 @@ class MetaClient:
 
         `versions` maps inodes to versions. With version 0, the commits always fail.
         """
-        # A file that was leased has a local version, and the service has given the same changes higher versions. Without this
-        # lower bound, the mount's own changes would look like a conflict.
+        # A file that was leased has a local version, but the service has given the same changes higher versions. So raise each
+        # version to at least the router's. Otherwise the mount's own changes would look like a conflict.
         min_version = 0 if self.router is None else self.router.version
         conditions: dict[int, int] = {}
         for ino, version in versions.items():
@@ -262,7 +262,7 @@ class MetaClient:
         self.connector.reconnect("the caches show changes that were set aside")
         self.events.reset.emit(LOST)
 
-    # leases. Without them, a change is durable when it is answered.
+    # exclusive leases. Without a router there are none, and a change is durable as soon as it is answered.
 
     def is_leased(self, ino: int) -> bool:
         return self.router is not None and self.router.covers(ino)

@@ -39,7 +39,7 @@ class StreamEnd(enum.Enum):
     NO_VOLUME = "no volume"
     NO_DIRECTORY = "no directory"
     DENIED = "denied"
-    NO_GRANT = "no grant"  # or no valid token; the server's text says what to do
+    NO_GRANT = "no grant"  # the client has no grant or no valid token; the server's text says what to do
     FULL = "full"  # a limit of sessions is reached; try again later
     STALLED = "stalled"  # a request of this client has stalled the leader; try again later, without that request
     INCOMPATIBLE = "incompatible"  # the two sides do not speak the same protocol
@@ -68,8 +68,8 @@ _BY_CODE: Final = {
     pb.End.PERMISSION_DENIED: StreamEnd.DENIED,
 }
 
-#: A node that rejects a certificate closes the connection every time. A crowded node may also close a slow connection, so a
-#: second try tells the two apart.
+#: How often to try a node that closes the connection without an answer. A node that rejects the certificate does so every time,
+#: and an overloaded node only sometimes, so a second try tells the two apart.
 _TRIES_IF_CUT: Final = 2
 #: A node rejects a certificate at once. An overloaded one keeps a connection waiting for seconds before it closes it.
 _REJECTED_WITHIN_S: Final = 2.0
@@ -85,7 +85,8 @@ class StreamEnded(ClientError):
     - `reset` is set if the node has reset the connection, as a busy follower does.
     """
 
-    reason = junction = ""  # as in End
+    # From the server's End frame: the machine-readable reason, and for the reason "junction", a description of that junction.
+    reason = junction = ""
 
     def __init__(
         self,
@@ -105,7 +106,7 @@ class StreamEnded(ClientError):
         self.hint = hint
         self.pending = pending
         self.reset = reset
-        self.request = request  # as in End
+        self.request = request  # with STALLED, the ID of the request that must not be sent again
         self.referral = referral  # the nodes of the Raft group that has the volume
 
 
@@ -141,8 +142,8 @@ async def _open(
     except TimeoutError:
         raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None
     except Disconnected as ended:
-        # A server closes the connection if it expects TLS, or rejects our certificate after our side of the handshake. Whether
-        # the client sees that or a reset depends on the timing.
+        # A server closes the connection if it expects TLS, or if it rejects the client's certificate after the client has
+        # finished its handshake. Depending on the timing, the client sees a clean close or a reset, so treat both alike.
         is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
         if ended.end is not None or (ended.cause is not None and not is_cut):
             raise classify_disconnect(ended) from None

@@ -36,7 +36,7 @@ _BYTES_MAX: Final = 64 << 10
 
 
 class ClusterAddresses(NamedTuple):
-    """A cluster's id, as in Attached, and the client addresses of its nodes."""
+    """A cluster's ID, and the addresses at which its nodes accept clients."""
 
     cluster: str = ""
     nodes: tuple[str, ...] = ()
@@ -104,7 +104,8 @@ class NodeNote(MemoryNote):
         The result is empty if the file is missing, invalid, untrusted or for another URL.
         """
         try:
-            # After `sudo -E`, root's note is in the home of a plain user, who must not choose the servers of root's commands.
+            # Trust the file only if no other user can change it. After `sudo -E`, root's note is in the home of a plain user,
+            # who could otherwise choose the servers for root's commands.
             with open(self.path, "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
                 status = os.fstat(file.fileno())
                 if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:

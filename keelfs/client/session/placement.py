@@ -21,7 +21,8 @@ from keelfs.protos.session_limits import CROWD
 AUTO: Final = "auto"
 LEADER: Final = "leader"
 
-#: Up to this many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
+#: Up to this many sessions, mounts stay at the leader, because a proxy adds a hop to each change. This does not apply to mounts
+#: of snapshots.
 FEW: Final = 64
 #: A node is far if its round trip exceeds twice that of the nearest node by this much. Zones of one region count as near.
 _FAR_S: Final = 0.003
@@ -63,14 +64,14 @@ class Placement:
     def slowdown(self) -> float:
         """The factor by which a client lengthens the interval between its checks for a better node.
 
-        Each move costs two TLS handshakes, so a large cluster must not get more moves per second than a cluster with CROWD
-        sessions.
+        Each switch to another node costs two TLS handshakes. The factor keeps the rate of switches in a large cluster at that
+        of a cluster with CROWD sessions.
         """
         return max(self.sessions / CROWD, 1.0)
 
     @property
     def spreads(self) -> bool:
-        """Whether the client ranks the nodes. Otherwise it looks for the leader."""
+        """Whether the client chooses its node by rank, so that clients spread over the nodes. Otherwise it uses the leader."""
         if self._named is not None:
             return self.has_proxies or not self.session  # only the first attach tells whether there are proxies
         return self.preference == AUTO and self.has_proxies and (self.is_snapshot or self.sessions > FEW)
@@ -105,7 +106,7 @@ class Placement:
         return hashlib.blake2b(self.seed + str(node).encode()).digest()
 
     def ranked(self) -> list[Address]:
-        """Return the nodes that have been reached, best first, or an empty list unless the client spreads.
+        """Return the nodes that have been reached, best first. The list is empty if `spreads` is false.
 
         In a crowd, clients avoid the leader, unless all other nodes are far.
         """

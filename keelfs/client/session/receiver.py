@@ -4,11 +4,13 @@
 - The notifications of a frame are emitted before its responses are delivered. So code that acts on a response never sees cache
   entries that the same frame has invalidated. cache/staleness.py covers the other cases.
 - Caches are valid under a lease, which is renewed here (cache_lease.py). When it lapses, the stream ends, and LOST is emitted.
-- If a request waits too long, `Pulse` triggers a parallel probe of the other nodes, and a node that leads replaces the current
-  one. A frozen leader is deposed when it wakes. Any changes that it did commit are recognized by their seq.
-- A proxy follows the leader by itself. The client leaves it when it grants no renewals. In a large cluster the client waits
-  longer, because thousands of new TLS handshakes would overload the other nodes too.
-- Thousands of idle mounts would keep their nodes busy with renewals. So their leases rest (docs/internals/proxies.md).
+- If a request waits too long, the failure detector (`Pulse`) triggers a parallel probe of the other nodes. If one of them
+  leads, the client switches to it. A frozen leader is deposed when it wakes. Any changes that it did commit are recognized by
+  their seq, and are not applied twice.
+- A proxy finds a new leader by itself, so the client leaves a proxy when the proxy stops granting renewals. In a large cluster
+  the client waits longer before it leaves, because thousands of new TLS handshakes would overload the other nodes too.
+- Thousands of idle mounts would keep their nodes busy with renewals. So their leases *rest*: they are renewed only on demand
+  (docs/internals/proxies.md).
 """
 
 from __future__ import annotations
@@ -33,13 +35,13 @@ from keelfs.client.session.session import Session
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
 
-_LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
+_LATE_S: Final = 0.01  # if answers arrive after the lease has expired, callers get this long to use them
 _RENEW: Final = {rests: pb.ClientFrame(renew=True, rests=rests).SerializeToString() for rests in (False, True)}
 #: A resting lease is still renewed after this time, to send the mount report and check the node. The shorter time applies while
 #: a request is waiting.
 _REST_S: Final = 14.0
 _REST_WAITING_S: Final = 4.0
-_RESTS_PER_TTL: Final = 4  # shortens the rest if sessions expire sooner than by default
+_RESTS_PER_TTL: Final = 4  # a resting lease is renewed at least this many times within the session's TTL
 
 _log = get_logger(__name__)
 
@@ -80,12 +82,14 @@ class FrameReceiver:
 
     def drop_lease(self, left_max_s: float = math.inf) -> None:
         """Discard the lease. The caller is about to reset the caches, and nothing fills them until the next stream.
-        `left_max_s` limits `trusted_s`."""
+
+        `trusted_s` continues to report the lease's remaining time, but at most `left_max_s`.
+        """
         self._former_ends_s = lease_time() + min(self.trusted_s(), left_max_s)
         self.lease = CacheLease()
 
     def trusted_s(self) -> float:
-        """See MetaApi."""
+        """Return the seconds left on the latest stream's lease, even if that stream has ended (see MetaApi)."""
         return (self.lease.ends_s or self._former_ends_s) - lease_time()
 
     async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
@@ -112,10 +116,12 @@ class FrameReceiver:
             self._wake_waiters()
             stream.mute()
             self._sender.stop()
-            # Notices are numbered per stream. A late acknowledgement on the next stream would confirm the wrong invalidations.
+            # Frames with invalidations are numbered per stream. A late acknowledgement on the next stream would confirm the
+            # wrong invalidations.
             self._acknowledger.close()
             self._probing.cancel()
-            await self._probing.wait()  # a second cancellation must not reach the search: it still has streams to abort
+            # Wait for the cancelled probe without cancelling it a second time, because it still has to abort its streams.
+            await self._probing.wait()
 
     def stop(self, outcome: StreamEnded | AttachedStream) -> bool:
         """Make `serve` return `outcome`. Return False if it is not running, or already has an outcome."""
@@ -200,7 +206,10 @@ class FrameReceiver:
     # the lease on the caches
 
     def check_lease(self) -> Awaitable[None] | None:
-        """See MetaApi. Each request checks the clock, because after SIGCONT or a suspend a timer would fire too late."""
+        """Check the lease before the caches are used, as MetaApi describes.
+
+        Each call reads the clock, because after SIGCONT or a suspend a timer would fire too late.
+        """
         lease, now_s = self.lease, lease_time()
         if lease.rests and self._must_wait(now_s):
             return self._until_renewed()
@@ -279,7 +288,8 @@ class FrameReceiver:
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
         # A proxy finds a new leader by itself, so only a client of the leader probes the other nodes.
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
-        # A renewal proves that the node still leads. Asking the others would only add handshakes to a busy cluster's work.
+        # Count renewals as answers, because a renewal proves that the node still leads. Probing the other nodes would only add
+        # handshakes to a busy cluster's work.
         action = self._pulse.tick(
             stream.received, self.answered + self._renewals, waiting=waiting, probe_delay_s=self._dialer.crowd_s
         )

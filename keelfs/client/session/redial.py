@@ -16,7 +16,7 @@ from typing import Final
 from keelfs.base.retry import RetryPolicy
 from keelfs.client.volume_url import Address
 
-GROWTH: Final = 1.25  # so a client notices the end of an outage within a quarter of its duration
+GROWTH: Final = 1.25  # with this factor, a client reconnects at most a quarter of an outage's duration after its end
 AFTER_LOSS: Final = RetryPolicy(0.05, 1.0, growth=GROWTH, jitter=0.5, immediate=1)
 AFTER_DENIAL: Final = RetryPolicy(1.0, 10.0, growth=GROWTH, jitter=0.5)
 LEARNED_MAX: Final = 64
@@ -103,7 +103,7 @@ class DialRound:
         self._queue.extend(address for address in dict.fromkeys(addresses) if address not in self._in_progress)
 
     def referred(self, address: Address, nodes: Sequence[Address]) -> None:
-        """Try next the untried nodes that a referral names, because this node's Raft group lacks the volume."""
+        """Record that a node has referred the client to another Raft group, and try that group's untried `nodes` next."""
         self._in_progress.discard(address)
         if len(self._tries) < 2 * LEARNED_MAX:
             self._queue = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._queue]))

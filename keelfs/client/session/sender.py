@@ -4,7 +4,8 @@
   queued requests as one frame.
 - After a frame, further requests are collected until something is answered, but at most for HOLD_BACK_S. So a single request
   is sent at once, and many share the cost of a frame.
-- Write-back changes and releases wait a moment for a frame that can carry them.
+- Write-back changes and *releases* (reports that a file is closed) wait briefly, so that they can share a frame with other
+  requests.
 - Without a stream, requests wait in the Session. They wait indefinitely, unless `Timeouts` sets a limit.
 """
 
@@ -28,7 +29,7 @@ HOLD_BACK_S: Final = 0.002  # the longest that a request is held back while anot
 WRITE_BACK_S: Final = 0.025  # how long a write-back change is delayed; large batches save the servers' CPU
 RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
 RELEASE_TRIES: Final = 10  # after this many waits, new opens are held back so that the releases can be sent
-POSTPONED_S: Final = 0.5  # until a postponed request is sent again
+POSTPONED_S: Final = 0.5  # the delay before a request that was answered with EINPROGRESS is sent again
 HEARTBEATS_PER_TTL: Final = 4
 _HAS_LEASE: Final = pb.ClientFrame(has_lease=True).SerializeToString()
 
@@ -49,7 +50,7 @@ class RequestSender:
         self._timeouts = timeouts
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None
-        self._lease = CacheLease()  # of that stream
+        self._lease = CacheLease()  # the lease of `_stream`
         self._terms: Terms | None = None  # set only if the grant restricts requests
         self._pump_due = False
         self._unanswered_frame = False  # nothing was answered since the last frame
@@ -151,7 +152,7 @@ class RequestSender:
         self._stream = None
 
     def follow(self, attachment: Attachment) -> None:
-        """Apply the grant's terms, and keep the session from expiring."""
+        """Adopt the grant's terms from a new attach, and start the heartbeats that keep the session from expiring."""
         self._terms = attachment.terms if attachment.terms.restricts else None
         self._heartbeat_s = attachment.ttl_s / HEARTBEATS_PER_TTL
         self._heartbeats.set(self._heartbeat_s)

@@ -8,7 +8,8 @@ from typing import Final
 
 from keelfs.base.time_of_day import following
 
-#: The estimate runs slower by one part in 2**10, which is more than two clocks drift apart.
+#: The estimate runs slower than the local clock by one part in 2**10. That exceeds the drift between two clocks, so the
+#: estimate cannot overtake the leader's clock.
 _SLOWER_BITS: Final = 10
 
 

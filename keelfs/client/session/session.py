@@ -3,11 +3,12 @@
 It turns requests into frames, and responses into results; sender.py and receiver.py move the frames. Rules:
  - A request is encoded once, when it is submitted. After a lost connection the same bytes are sent again: same seq, same
    operation, in the order of submission. So the service's exactly-once rule (meta.proto) covers every change.
- - A change keeps its place until it is answered, even if its caller is gone. Only then may the watermark of answered seqs pass
-   it, which lets the service forget results. A read whose caller is gone is dropped if it was not sent yet.
+ - A change stays pending until it is answered, even if its caller is gone. Only then may `acked_seq` pass the change's seq,
+   which lets the service forget the result. A read whose caller is gone is dropped if it was not sent yet.
  - Requests beyond the limits wait in a queue, first in, first out.
  - EINPROGRESS does not count as an answer: the request is *postponed*, and later sent again as it is.
- - `_held` counts open handles per inode. The response to a request with `opens` adds one before the caller gets it.
+ - `_held` counts the open handles, or *holds*, of each inode. The response to a request that opens a file adds a hold before
+   the caller sees the response. When the last hold is dropped, a *release* is sent to the service.
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ class Session:
     def __init__(self, limits: FrameLimits) -> None:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
-        #: Called with the inode and the seq when an answer has `unacknowledged` set, before the request's caller continues.
+        #: Called with the inode and the seq of an answered change that other mounts have yet to acknowledge (visibility.py). It
+        #: runs before the request's caller continues.
         self.on_unacknowledged: Callable[[int, int], None] = lambda ino, seq: None
         #: Called with the future of a change that was refused with ECANCELED. It returns True if the change will be sent again,
         #: and the future then stays pending.
@@ -90,10 +92,10 @@ class Session:
         # The client chooses the next session's secret, so that a repeated attach does not create a second session.
         self._new_secret = secrets.token_bytes(SECRET_BYTES)
         self.is_dormant = False
-        self._conditions: dict[int, int] = {}  # `Request.seen` for the commits of some files
+        self._conditions: dict[int, int] = {}  # by inode: the log index that its commits carry (`make_conditional`)
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
-        self._logged: deque[int] = deque(maxlen=EVIDENCE_MAX)  # for Attach.logged_seqs
+        self._logged: deque[int] = deque(maxlen=EVIDENCE_MAX)  # the seqs of the latest successful changes
         self._answered: set[int] = set()  # answered seqs above `acked_seq`
         self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
         self.postponed: list[_Pending] = []
@@ -191,8 +193,8 @@ class Session:
     def next_frame(self, *, due: bool = False) -> bytes | None:
         """Return the next frame, or None if there is nothing to send. With `due`, always return a frame, even an empty one."""
         releases = b""
-        # The service does not count holds. An open in flight may turn out to be for a released inode, and the release would
-        # then cancel its new hold. So releases wait until no open is in flight.
+        # The service records only whether an inode is held, not how many times. An open in flight may turn out to be for a
+        # released inode, and the release would then cancel the new hold. So releases wait until no open is in flight.
         if self._released and not self._openings_in_flight and (due or self._forces_releases or self._waiting):
             releases = self._next_releases()
         parts = self._next_requests()
@@ -259,8 +261,8 @@ class Session:
                 self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
-                # The next attach lists these seqs, so that the leader can detect a state that has gone back. A change without a
-                # log entry would be mistaken for a lost one.
+                # The next attach lists these seqs, so that the leader can detect whether its state was rolled back. Leave out
+                # changes without a log entry, which would be mistaken for lost ones.
                 if not (response.errno or response.unlogged):
                     self._logged.append(pending.seq)
                 if response.unacknowledged:
@@ -299,8 +301,8 @@ class Session:
     def _settle(self, seq: int) -> None:
         """Mark a seq as answered, and advance `acked_seq` as far as there is no gap.
 
-        The service forgets the results up to `acked_seq`. If that passed an unanswered change, the change could not get its
-        result when it is sent again.
+        The service forgets the results up to `acked_seq`. If `acked_seq` passed an unanswered change, that change could not get
+        its result when it is sent again.
         """
         if seq != self.acked_seq + 1:
             self._answered.add(seq)
@@ -411,8 +413,8 @@ class Session:
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         """End the session: fail its unanswered requests and drop its holds. The next attach begins a new session.
 
-        With `go_on`, a request moves to the new session instead of failing, if it does not depend on the old session, and
-        either was never applied or is safe to repeat.
+        With `go_on`, some requests are queued for the new session instead of failing. Such a request must not depend on the old
+        session, and it must be either unsent or safe to repeat.
         """
         unanswered, self._pending = self._pending, {}
         self.id = 0
@@ -435,7 +437,7 @@ class Session:
         # The new session lacks the old session's results, so a change that was already sent could be applied twice.
         if retry is Retry.NEVER or (retry is Retry.IF_UNSENT and (has_gap or pending.sent)):
             return False
-        # If the state has gone back, a truncate to a nonzero size could put zeros in place of the lost data.
+        # If the service's state was rolled back, a truncate to a nonzero size could put zeros in place of the lost data.
         if request.setattr.size:
             return False
         if pending.seq:

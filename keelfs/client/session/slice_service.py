@@ -21,7 +21,7 @@ from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import is_checkable
 
-#: Within the servers' limits for one request.
+#: The most slices and inline bytes in one commit request. Both are within the servers' limits.
 COMMIT_SLICES_MAX: Final = 1024
 COMMIT_BYTES_MAX: Final = 64 << 10
 
@@ -57,7 +57,10 @@ class MetaSliceService:
         self._client.slice_ids.settled(slice_id)
 
     def write_back_bytes(self, ino: int) -> int:
-        """Return how many bytes at the start of the file may be committed with `spills`, without being uploaded first."""
+        """Return how many bytes at the start of the file may be committed without being uploaded first.
+
+        Such a commit has `spills` set and carries its data, which is uploaded in the background (lease/packer.py).
+        """
         return self._client.write_back_bytes(ino)
 
     async def drained(self) -> None:
@@ -132,7 +135,7 @@ class MetaSliceService:
     def _send(
         self, ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
     ) -> Awaitable[pb.Response]:
-        """Send a part. It is queued before this returns, so that parts keep their order."""
+        """Send one part of a commit. The request is queued before this returns, so that the parts keep their order."""
         request = _commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated)
         if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
@@ -167,7 +170,9 @@ class MetaSliceService:
         return attr, maps
 
     async def read_with_owners(self, ino: int, chunk: int) -> ChunkMap:
-        """Return the map of one chunk, with the owner counts of its shared slices and the storage classes of its slices."""
+        """Return the map of one chunk, with the reference counts (`owners`) of shared slices, and the slices'
+        storage classes.
+        """
         response = await self._client.read(
             pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1, owners=True))
         )

@@ -1,7 +1,8 @@
 """The terms of a mount's grant, which the server sends at each attach.
 
-The server enforces them (metaserver/access/guard.py). A mount follows them too, for two reasons. Programs get their errors
-early, and the server counts no refusals. And under a lease, the mount must give each change the result that the server will.
+The server enforces the terms (metaserver/access/guard.py). A mount follows them too, for two reasons. First, programs get their
+errors early, without causing a refusal at the server. Second, under a lease, the mount must give each change the same result
+that the server will give it later.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class Terms:
         return self.append_only and (not size or flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND)
 
     def map_user(self, request: pb.Request, *, change: bool) -> None:
-        """Write the grant's user and groups into the request for `squash`, as the server does for changes."""
+        """Apply `squash`: replace the request's caller with the grant's user and groups, as the server does for changes."""
         kind = request.WhichOneof("op") or ""
         message, uid = getattr(request, kind), self.users[0]
         if uid and hasattr(message, "kill_priv"):

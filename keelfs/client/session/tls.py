@@ -83,8 +83,10 @@ class ClientTlsFiles:
 
 
 class TlsContext:
-    """The TLS context for a set of files, rebuilt when they change. If the new files are invalid, this is logged once, and the
-    context of the last valid ones stays in use."""
+    """The TLS context for a set of files, which is rebuilt when the files change.
+
+    If the new files are invalid, a warning is logged once, and the previous context stays in use.
+    """
 
     def __init__(self, files: ClientTlsFiles) -> None:
         """Load the files, and build the first context. Raises ClientError."""
@@ -125,8 +127,10 @@ class ConnectionSecurity:
     tls: TlsContext | None = None
     insecure: bool = False  # allow plain text beyond loopback addresses
     token: TokenSource | None = None
+    # The saved addresses of the cluster's nodes (node_note.py).
     note: MemoryNote | None = None
-    owns_note: bool = True  # False for attached volumes, which may be in other Raft groups
+    # Whether this client updates `note`. False for attached volumes, which may be in other Raft groups.
+    owns_note: bool = True
 
     def __post_init__(self) -> None:
         if self.token is not None and self.tls is None:

@@ -25,7 +25,8 @@ _log = get_logger(__name__)
 class TokenSource:
     """A token, and the file from which renewed tokens are read.
 
-    `is_variable` means that the token comes from KEELFS_TOKEN, which is then read again with `current_credentials`.
+    `is_variable` means that the token comes from the environment variable KEELFS_TOKEN. Renewed tokens are then read from that
+    variable, through `current_credentials`.
     """
 
     def __init__(self, token: str, path: Path | None = None, *, is_variable: bool = False) -> None:

@@ -1,9 +1,9 @@
 """Tracks this mount's changes of file contents until every other mount shows them.
 
-The service answers such a change without waiting for other mounts. Waiting could deadlock: until the answer, this mount holds
-locks that its own acknowledgements may need. If other mounts have yet to acknowledge the change, the answer has
-`unacknowledged` set, and this mount sends an AwaitAcknowledged request. Like every request, it is sent again after a lost
-connection.
+The service answers such a change without waiting for other mounts. Waiting could deadlock: until the answer arrives, this mount
+holds locks that it may need to acknowledge another mount's change. If other mounts have yet to acknowledge the change, the
+answer has `unacknowledged` set, and this mount sends an AwaitAcknowledged request. Like every request, that request is sent
+again after a lost connection.
 """
 
 from __future__ import annotations

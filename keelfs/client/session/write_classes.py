@@ -14,8 +14,8 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
 
-#: Smaller objects stay in the default class. S3 would bill them at this size, and elsewhere their requests cost more than
-#: they save.
+#: Objects smaller than this stay in the default class. S3 would bill them as if they had this size. In other stores, their
+#: requests would cost more than the cheaper storage saves.
 CLASS_BYTES_MIN: Final = 128 << 10
 FRESH_S: Final = 10.0
 _REFUSED_S: Final = 600.0
@@ -32,7 +32,7 @@ class _CachedQuery(NamedTuple):
 class WriteClasses:
     """Looks up the storage class of each directory, and caches it for FRESH_S.
 
-    It sends no requests in a volume that has never had a `write=` rule.
+    It sends no requests if no policy of the volume has ever had a `write=` rule, which sets the class for new data.
     """
 
     def __init__(self, client: MetaClient) -> None:
@@ -57,7 +57,7 @@ class WriteClasses:
         return name if now_s >= self._refused_until_s.get(name, now_s) else ""
 
     def refused(self, name: str) -> None:
-        """Stop using a class for a while, because the store has accepted an upload only without it."""
+        """Stop using a storage class for a while, because an upload has failed with that class and succeeded without it."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._refused_until_s.get(name, now_s):
             self._refused_until_s[name] = now_s + _REFUSED_S

@@ -21,7 +21,7 @@ from keelfs.client.statistics.operation_log import Filter, OperationBatch, Opera
 from keelfs.client.statistics.reports import Statistics
 
 CLIENTS_MAX: Final = 16
-UNSENT_BYTES_MAX: Final = 1 << 20  # with more unsent output, a "follow" client misses requests
+UNSENT_BYTES_MAX: Final = 1 << 20  # while more output than this is unsent, a "follow" client misses requests
 _REQUEST_TIMEOUT_S: Final = 10.0
 
 _log = get_logger(__name__)
@@ -50,7 +50,8 @@ async def _answer(statistics: Statistics, query: Any, reader: asyncio.StreamRead
         writer.write(statistics.report().SerializeToString())
         return
     request_filter = Filter(*query["filter"])
-    # Validate `from_s` here, because the driver compares each request's duration with it.
+    # Validate the minimum duration `from_s` here. An invalid value would otherwise raise in the FUSE driver, which compares
+    # each request's duration with it.
     request_filter = request_filter._replace(from_s=max(0.0, float(request_filter.from_s)))
 
     async def send(batch: OperationBatch) -> None:

@@ -11,10 +11,12 @@ from typing import Final
 from keelfs.base.workers import Workers
 from keelfs.protos.user_loads import REPORTED_MAX, UNKNOWN_UID, UserLoad, busiest
 
-_PERIODS: Final = 3  # together they cover the leader's window
+# A period is the time between two mount reports. This many periods cover the window of the leader's rates.
+_PERIODS: Final = 3
 _PROCESSES_MAX: Final = 1024  # per period; further processes are attributed to their user, without a job
 _READ_BYTES_MAX: Final = 256 << 10
-#: The control group comes first, because a process chooses its own environment.
+#: The files in /proc/PID that may name a job, in order. The control group comes first, because a process can forge its
+#: environment.
 _SOURCES: Final = (
     ("cgroup", "job", re.compile(rb"slurm[^/\n]*/(?:uid_\d+/)?job_(\d{1,10})\b")),
     ("environ", "job", re.compile(rb"(?:^|\0)SLURM_JOB_ID=(\d{1,10})\0")),
@@ -25,7 +27,8 @@ _SOURCES: Final = (
 def job_of(directory: str) -> str:
     """Return the job of the process whose /proc directory is given: "job NUMBER", "pod UID", or "" if none is known.
 
-    Never call this on the event loop: the kernel takes locks that a process may hold while it waits for the mount.
+    Never call this on the event loop. Reading these files takes kernel locks that the process may hold while it waits for the
+    mount, which would deadlock.
     """
     for name, kind, pattern in _SOURCES:
         with contextlib.suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
@@ -52,7 +55,7 @@ class ProcessCounts:
 
 
 class JobLoads:
-    """Counts by process, and adds the counts up at the end of each period. For the event loop only."""
+    """Counts requests by process, and sums them by user and job at the end of each period. For the event loop only."""
 
     def __init__(self, now_s: float) -> None:
         self.recent: list[UserLoad] = []  # the busiest users and jobs of the last periods

@@ -1,9 +1,12 @@
 """Counts and times the kernel's requests, with negligible overhead even for the fastest (docs/internals/decisions/0053).
 
-Every request is counted and timed. It is *recorded* (in a histogram and among the recent samples) only if it is slow, or if
-its lane's countdown ends. The fast requests that follow a sample in its lane add to that sample's weight. So counts are exact,
-and the durations of fast requests are estimates. The gaps between samples are random, and grow with the lane's number of
-requests in this period and the one before: rare requests are all recorded.
+Every request is counted and timed in a *lane*, a set of counters for its type. A request is *recorded* (in a histogram and
+among the recent samples) only if it is slow, or if its lane's countdown reaches zero. The fast requests that follow a sample
+are added to that sample's weight later, when the lane is *settled*. So counts are exact, and the durations of fast requests are
+estimates.
+
+The gaps between samples are random, and grow with the lane's number of requests in the current and the previous period. So rare
+types of requests are always recorded.
 
 A driver does this for a request that it has answered at once:
 
@@ -38,7 +41,8 @@ _KERNEL_ROOT: Final = 1  # the number by which the kernel's requests name the mo
 #: `RequestSample.errno` of a request that has no answer yet.
 WAITING: Final = -1
 
-#: The requests of each group in MOUNT_OPERATIONS, besides the one with the group's name.
+#: Statistics combine related requests into the groups of MOUNT_OPERATIONS. Each group has the request that it is named after,
+#: and the requests listed here.
 _MEMBERS: Final = {
     "getattr": ("statx",),
     "create": ("mknod", "tmpfile"),
@@ -80,7 +84,7 @@ class MeterLane:
     count: int = 0  # the number of requests when the lane was last settled
     counts_before: tuple[int, int] = (0, 0)  # `count` at the start of the previous and the current period
     last: RequestSample | None = None
-    last_counts: ProcessCounts = field(default_factory=ProcessCounts)  # of the process behind `last`
+    last_counts: ProcessCounts = field(default_factory=ProcessCounts)  # the counts of the process that made `last`
 
 
 class Lanes(NamedTuple):
@@ -153,7 +157,7 @@ class RequestMeter:
                 self.record(call, now_s, value, code, _busy_since(lane, busy_s, now_s))
 
     def record(self, call: Call, now_s: float, value: object, code: int, store_s: float = 0.0) -> None:
-        """Pass a request to the taps, and keep it as a sample if it is slow or its lane's countdown has ended.
+        """Pass a request to the callbacks of `tap`, and keep it as a sample if it is slow or its lane's countdown has ended.
 
         The caller must have decremented the countdown.
         """

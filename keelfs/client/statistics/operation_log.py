@@ -47,8 +47,8 @@ class LoggedOperation(NamedTuple):
 class Filter(NamedTuple):
     """Selects requests. The default selects all."""
 
-    operations: Sequence[str] = ()  # names or groups
-    process: str = ""  # a name or a number
+    operations: Sequence[str] = ()  # names of requests, or of their groups (meter.GROUPS)
+    process: str = ""  # a program's name or a PID
     uid: int | None = None
     path: str = ""  # this path, and all below it
     from_s: float = 0.0
@@ -97,10 +97,12 @@ class OperationLog:
         self._searched_s = 0.0  # the duration of the last search for paths
 
     async def recent(self, seconds: float) -> None:
-        """Send the samples of the last `seconds`, and the requests that wait. The last batch has the span."""
+        """Send the samples of the last `seconds`, and the unanswered requests. A final batch has the time span that
+        they cover.
+        """
         self._meter.settle()
         now_s, now_ns, samples = time.monotonic(), time.time_ns(), list(self._meter.samples)
-        if len(samples) == SAMPLES_MAX:  # older ones are gone
+        if len(samples) == SAMPLES_MAX:  # older samples were dropped, so shorten the span
             seconds = min(seconds, now_s - samples[0].began_s - samples[0].duration_s)
         samples = [sample for sample in samples if sample.began_s + sample.duration_s >= now_s - seconds]
         async for operations in self._described([*samples, *self._meter.waiting(now_s)], weighted=True):
@@ -177,7 +179,7 @@ class OperationLog:
 
 
 def _describe(sample: RequestSample, paths: InodePaths, offset_ns: int, weighted: bool) -> LoggedOperation:
-    """Turn a sample into a log record. Any wait that is not for the store or a lock counts as the metadata service's."""
+    """Turn a sample into a log record. A wait that is not for the store or a lock is attributed to the metadata service."""
     lane, duration_s = sample.lane, round(sample.duration_s, 7)
     store_s = min(round(sample.store_s, 7), duration_s)
     return LoggedOperation(

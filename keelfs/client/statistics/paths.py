@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from keelfs.client.cache.dir_cache import DirCache
 
 _NAMES_MAX: Final = 100_000
-_DEPTH_MAX: Final = 256  # names from different times can form a cycle
+_DEPTH_MAX: Final = 256  # bounds the walk to the root, because names learned at different times can form a cycle
 _PIECE: Final = 2000  # directory entries scanned per iteration of the event loop
 _UNKNOWN: Final = (0, b"")
 

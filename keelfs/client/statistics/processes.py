@@ -1,4 +1,4 @@
-"""Finds the process and program of the thread that made a request, while it still exists."""
+"""Finds the process and program of the thread that made a request. This works only while the thread exists."""
 
 from __future__ import annotations
 

@@ -22,9 +22,9 @@ from keelfs.protos.latency import Durations
 from keelfs.protos.report_pb2 import MountReport
 
 INTERVAL_S: Final = 5.0
-_JITTER: Final = 0.1  # mounts that attach together, as after a failover, drift apart
+_JITTER: Final = 0.1  # spreads out the reports of mounts that attach at the same time, as after a failover
 _TEXT_MAX: Final = 255
-_REPORT_BYTES_MAX: Final = 8 << 10  # the leader ignores a larger one
+_REPORT_BYTES_MAX: Final = 8 << 10  # the leader ignores a larger report
 
 
 class Statistics:
@@ -110,7 +110,10 @@ def _rss_bytes() -> int:
 
 
 class Reporter:
-    """Sends a report now, on each new stream, and about every INTERVAL_S. `close` adds the last one to the detach."""
+    """Sends a report now, on each new stream, and about every INTERVAL_S.
+
+    `close` adds a final report to the frame that ends the session.
+    """
 
     def __init__(self, statistics: Statistics, clock: Clock | None = None) -> None:
         self._statistics = statistics

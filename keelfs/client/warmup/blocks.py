@@ -28,8 +28,8 @@ class WarmupBlock(NamedTuple):
 class Blocks:
     """Finds the blocks of files.
 
-    If `files` is given, the chunk maps of small files may come from its caches. Fetched maps are added to those caches, so that
-    opens need not fetch them again.
+    If `files` is given, the *chunk maps* (lists of extents) of small files may come from that file system's caches. Fetched
+    maps are added to those caches, so that a later open need not fetch them again.
     """
 
     def __init__(

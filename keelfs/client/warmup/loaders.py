@@ -1,4 +1,7 @@
-"""Loads blocks into the disk cache, or into the caches of the group. Requested and learned warm-ups share one limit."""
+"""Loads blocks into the disk cache, or into the cache group.
+
+Warm-ups that users request and automatic prefetches share one limit on concurrent loads.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ class Loader(abc.ABC):
         self._clock = clock
         loading_bytes = min(_LOADING_BYTES_MAX, settings.buffer_bytes // 3)
         self._slots = asyncio.Semaphore(max(2, min(_LOADS_MAX, loading_bytes // settings.block_bytes)))
-        self._loading: SharedTasks[BlockRef, bool] = SharedTasks()  # after a failed prefetch, a reader gets its own error
+        # The running loads. The error of a failed prefetch can be ignored, because a reader of the block gets its own error.
+        self._loading: SharedTasks[BlockRef, bool] = SharedTasks()
         self._full_until_s = -math.inf
 
     @property
@@ -126,14 +130,17 @@ class GroupLoader(Loader):
         return await self.group.holds(block.ref, block.place)
 
     async def _is_cached(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        if is_requested and block.ref in self._loading:  # the running load may be a prefetch, which the owner may refuse
+        # Wait for a running load instead of sharing it. It may be a prefetch, which the member that caches the block may
+        # refuse.
+        if is_requested and block.ref in self._loading:
             await asyncio.wait([self._loading[block.ref]])
         return False
 
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        """Make the block's owner load it.
+        """Make the block's *owner*, the member that caches it for the group, load the block.
 
-        A user's request is sent even if the owner has the block. Otherwise the rest of the warm-up could evict it.
+        A user's request is sent even if the owner has the block, so that the block counts as recently used. Otherwise the rest
+        of the warm-up could evict it.
         """
         if (was_held := await self.holds(block)) and not is_requested:
             return False

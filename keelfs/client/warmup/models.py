@@ -1,8 +1,10 @@
 """Loads a whole model file into the disk cache once a program reads more than its header.
 
-Loaders map the file and touch its tensors in any order, which read-ahead cannot follow. The format is recognized by its first
-bytes, because names say little: the Hugging Face cache names files by their hashes. Loading follows the reader, and ends with
-the last close of the file. It pauses AHEAD_BYTES after the last miss: a reader that needs more will miss again.
+Machine learning libraries map the file into memory and access its tensors in any order, which read-ahead cannot follow. The
+format is recognized by the file's first bytes, because names say little: the Hugging Face cache names files by their hashes.
+
+Loading continues from the reader's position, and stops at the last close of the file. It pauses once AHEAD_BYTES have been
+loaded since the last cache miss, and resumes at the next miss.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ FORMATS: Final = {
 }
 _MODEL: Final = re.compile(b"|".join(FORMATS.values()), re.DOTALL)
 _HEAD_BYTES: Final = 512
-#: A program that only lists the tensors needs fewer blocks than this.
+#: Prefetching begins after misses in this many blocks. A program that only lists the tensors needs fewer.
 _MISSED_BLOCKS: Final = 3
 AHEAD_BYTES: Final = 1 << 30
 

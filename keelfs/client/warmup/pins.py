@@ -2,9 +2,11 @@
 
     <cache directory>/pins/<identity>/<object's name>/<root>_<inode>_<chunk>
 
-A block is pinned while its directory exists. Each empty file in it names a chunk that needs the block, because files share
-blocks, and the root of the mount that can see that file. So pins outlast the mount, and mounts that share the cache need no
-lock. Calls block, and raise OSError.
+A block is pinned while its directory exists. Files can share a block, so the directory has an empty file for each chunk that
+needs the block. `<root>` is the root inode of the mount that has set the pin, and can see the pinned file. Because pins are
+files, they outlast the mount, and mounts that share the cache need no lock.
+
+The methods do blocking I/O, and raise OSError.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an encoded CachedBytes
 
-So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
-(docs/internals/decisions/0066-cache-groups.md).
+With an extended attribute, the kernel checks that the caller may read the file. The request also works through bind mounts, in
+containers and with both FUSE drivers (docs/internals/decisions/0066-cache-groups.md).
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FsError
 
 PREFIX: Final = b"keel.cache."
-#: The bytes that one request covers, a divisor of the chunk size. A request continues after its caller is killed, so it must be
-#: short.
+#: The size of a *piece*, the part of a file that one request covers. It divides the chunk size. Pieces must be small, because a
+#: request continues after its caller is killed.
 PIECE_BYTES: Final = 8 << 20
 
 #: The errors that have a special meaning.
 NO_CACHE: Final = errno.ENOTBLK
 NO_GROUP: Final = errno.ENXIO
-NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
+NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the member of the cache group that should keep the block has not kept it
 NO_SPACE: Final = errno.ENOSPC
 DISK_OUT: Final = errno.ENODEV  # the cache disk hangs or fails
 TOO_MANY_PINS: Final = errno.EDQUOT
@@ -56,7 +56,7 @@ class CachedBytes(NamedTuple):
     pinned: int = 0
     changed: int = 0  # fetched, or evicted
     evictions: int = 0  # blocks that the cache has removed for lack of space, since the mount began
-    to_copy: int = 0  # 1 for FINISH on a mount with passthrough
+    to_copy: int = 0  # 1 in the answer to FINISH if the mount uses passthrough, and so should copy the file
     copies: int = 0  # 1 for CHECK of the first piece, if the file has a passthrough copy
 
     def encode(self) -> bytes:

@@ -1,16 +1,17 @@
 """Loads the small files of a directory into the disk cache while programs read many of them.
 
-Each miss loads a window of the files that follow the missed file in inode order. That is the order in which they were written,
-and so the order of their packs. The window grows with the mount's misses. Only misses trigger loads, so prefetching stops when
-the readers do, and no file is loaded twice.
+Each cache miss loads a *window*: a number of files that follow the missed file in inode order. That is the order in which the
+files were written, and so the order of their packs. The window grows with the number of the mount's misses. Only misses trigger
+loads, so prefetching stops when the readers do. No file is loaded twice.
 
-A program that reads in another order may be one of many ranks, and need only a small part of the files. So it gets windows only
-once its misses have cost a quarter of the directory's size, unless a cache group loads for all ranks together. Its windows stop
-once half of the cache's size has been loaded, because a data set that is larger than the cache would evict its own files before
-they are read.
+A program that reads in another order may be one of many workers of a distributed job, and need only a small part of the files.
+So prefetching for it begins only once its misses have fetched a quarter of the directory's bytes. This condition does not apply
+in a cache group, which loads for all workers together. Prefetching for such a program stops once half of the cache's size has
+been loaded. Otherwise a data set that is larger than the cache would evict its own files before they are read.
 
-Windows need the directory's whole listing. If that is not cached, the number of misses in the directory limits how many entries
-may be listed. Listing also spends credit, which the files in windows earn back.
+Choosing a window needs a *survey*: the sizes of the directory's files, from a complete listing. If the listing is not cached,
+the number of misses in the directory limits how many entries may be listed. A *credit* also limits listing in all directories
+together: each listed entry spends credit, and each prefetched file earns some back.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ from keelfs.client.warmup.loaders import Loader
 from keelfs.objects.block import SEGMENT_BYTES
 
 SAMPLE_BYTES_MAX: Final = 16 << 20
-#: Nothing is loaded before the mount has missed this many files without a pause, and two in the directory.
+#: Nothing is loaded before the mount has missed this many files without a pause. The directory itself must have had at least
+#: two misses.
 MISSES_MIN: Final = 32
 _PAUSE_S: Final = 10.0
 #: After this time without a miss, the mount forgets what it has loaded.
@@ -52,15 +54,15 @@ _IN_ORDER: Final = 3  # this many sequential misses in a row indicate a sequenti
 #: For a reader in random order, a mount loads at most this many times the bytes that the misses have cost.
 _AMPLIFICATION_MAX: Final = 4
 _LISTED_MAX: Final = 1 << 20  # files of one directory
-#: Maps the number of reads in a directory to the number of entries that may be listed. Each attempt starts over, so the steps
-#: are far apart.
+#: Maps the number of reads in a directory to the number of entries that may be listed. The thresholds are far apart, because
+#: each attempt lists the directory from its start.
 _LISTED_AT: Final = {MISSES_MIN: 512, 128: 16 << 10, 1024: 128 << 10, 8192: _LISTED_MAX}
-_ASCENDING_MIN: Final = 8  # like _IN_ORDER, before the directory is listed
-_UNUSED_MAX: Final = 2 * _LISTED_MAX  # listed entries
+_ASCENDING_MIN: Final = 8  # replaces _IN_ORDER while the directory is not listed, and only inode numbers show the order
+_UNUSED_MAX: Final = 2 * _LISTED_MAX  # the limit of the credit, in listed entries
 _SURVEYED_FILES_MAX: Final = 4 << 20  # the limit for all directories together; each file takes 13 bytes
 _DIRECTORIES_MAX: Final = 20_000
 _PACKS_MAX: Final = 8192
-_WAITING_MAX: Final = 256  # misses
+_WAITING_MAX: Final = 256  # the most misses that may wait to be processed
 _MAPS_AT_ONCE: Final = 64
 _REGULAR: Final = stat.S_IFREG >> 12
 
@@ -116,7 +118,7 @@ class _Misses:
     last: int = 0  # the inode of the last miss
     cost_bytes: int = 0
     ascending: int = 0  # consecutive misses with ascending inodes
-    reads: int = 0  # estimated, since the last complete listing
+    reads: int = 0  # the estimated number of files read since the last complete listing
     tried: int = 0  # the limit of the last listing that was cut short
 
     def add(self, ino: int, size: int) -> None:
@@ -145,9 +147,10 @@ class SamplePrefetch:
         self._directories: Recent[int, _Misses] = Recent(_DIRECTORIES_MAX)
         self._surveys: OrderedDict[int, DirectorySamples] = OrderedDict()
         self._surveyed_files = 0
-        self._credit = Credit(_UNUSED_MAX, _UNUSED_MAX)  # entries
-        self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
-        self._waiting: deque[tuple[int, int, _Misses]] = deque(maxlen=_WAITING_MAX)  # directory, file
+        self._credit = Credit(_UNUSED_MAX, _UNUSED_MAX)  # how many more entries may be listed
+        self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # avoids loading a pack again for each of its files
+        # (directory, missed file, the directory's misses).
+        self._waiting: deque[tuple[int, int, _Misses]] = deque(maxlen=_WAITING_MAX)
         self._misses = 0
         self._missed_s = -math.inf
         self._loaded_bytes = 0

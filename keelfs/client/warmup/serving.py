@@ -1,4 +1,4 @@
-"""Adds warm-up to a mount: answers the virtual attributes of requests.py, and lets the mount learn from its readers."""
+"""Adds warm-up to a mount: answers the virtual extended attributes of requests.py, and prefetches based on reads."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ class _Requests:
         action, offset = requests.parse(name)
         if action in _PRIVILEGED and (caller.uid not in (0, os.geteuid()) or is_lent_root(caller)):
             raise FsError(errno.EPERM)
-        if (checking := self._attributes.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
+        # Check read access here too, because the kernel does not check it for the user to whom a grant with `squash` maps the
+        # caller.
+        if (checking := self._attributes.access(ino, os.R_OK, caller)) is not None:
             await checking
         answer = await self._act(action, ino, offset)
         copies = self._files.copies
@@ -89,7 +91,9 @@ async def warming(
             group = GroupLoader(data.group, 0 if cache is None else cache.limit_bytes, settings, clock)
             stack.push_async_callback(group.close)
             answers.group = GroupWarmer(blocks, group)
-            if data.group.settings.weight:  # such a member keeps no copies of other members' blocks
+            # A member that caches blocks for the group keeps no copies of other members' blocks, so it prefetches into the
+            # group.
+            if data.group.settings.weight:
                 group_prefetch = group
         if cache is not None:
             disk = DiskLoader(cache, source, settings, clock)

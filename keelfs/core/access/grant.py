@@ -57,8 +57,8 @@ class Grant:
     sessions: int = 0  # the maximum number of concurrent sessions; 0: the server's default
     networks: tuple[str, ...] = ()  # source addresses in CIDR notation; empty: any
     expires_s: int = 0  # since the epoch; 0: never
-    snapshots: bool = False  # may create, delete and hold snapshots inside `path`; a plain grant always may
-    barring: tuple[int, ...] = ()  # only for a delegated session: see Cred
+    snapshots: bool = False  # may create, delete and hold snapshots inside `path`; implied if `is_plain` is true
+    barring: tuple[int, ...] = ()  # for a delegated session: groups that can only take access away (see Cred)
 
     @property
     def subject(self) -> tuple[Role, str, bytes]:

@@ -1,4 +1,5 @@
-"""The catalog of a cluster with several Raft groups: the groups, and the places of volumes (docs/internals/groups.md).
+"""The catalog of a cluster with several Raft groups (docs/internals/groups.md). It lists the groups, and the *place* of each
+volume, which names the group that holds the volume.
 
     RAFT_GROUP   version u8 | JSON of a Group
     PLACE        version u8 | group u8 | moves u32 | created i64
@@ -39,9 +40,9 @@ _PLACE: Final = struct.Struct(">cBIq")
 class Group(NamedTuple):
     """A Raft group in the catalog.
 
-    - `nodes`: the names of its nodes. Empty means all members of the first group, with their roles there. In the other groups'
-      copies of the catalog, the first group's record lists these members.
-    - `founder`: the incarnation of the only node that may bootstrap the group.
+    - `nodes`: the names of the group's nodes. If it is empty, the group runs on all members of the first group, with the same
+      roles. The other groups learn these members from their copies of the first group's record.
+    - `founder`: the only node that may bootstrap the group, identified by the UUID of its data directory.
     - `draining`: the group gets no new volumes.
     """
 
@@ -87,7 +88,10 @@ def own_group(txn: ReadTxn) -> int:
 
 
 def exists(txn: ReadTxn) -> bool:
-    """Whether this state has a catalog. A cluster with one group has none, nor has a new group until it copies it."""
+    """Whether this state has a catalog.
+
+    A cluster with one Raft group has no catalog. A new group has none until it has copied the first group's.
+    """
     return txn.get(keys.OWN_GROUP) is not None
 
 
@@ -127,8 +131,8 @@ def sound_groups(txn: ReadTxn) -> list[Group]:
 def group(txn: ReadTxn, number: int) -> Group | None:
     """Return the group with this number, or None.
 
-    A damaged record gives a group without nodes or a founder. Such a group must still confirm revocations and may run on any
-    node, but no node may bootstrap it.
+    A damaged record gives a group without nodes or a founder, so that the revocation of a grant still waits for that group to
+    confirm it. Such a group may run on any node, but no node may bootstrap it.
     """
     value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
     try:
@@ -147,7 +151,11 @@ def set_group(txn: WriteTxn, _ctx: Context, op: SetGroup) -> Result:
 
 
 def join(txn: WriteTxn, _ctx: Context, op: JoinCatalog) -> Result:
-    """Join the catalog. From now on, this state allocates from its group's stripes, above the first group's counters."""
+    """Record which Raft group this state belongs to.
+
+    From now on, the state takes new numbers only from that group's stripes (numbers.py), starting above the first group's
+    counters.
+    """
     _require_number(op.group)
     if exists(txn) and own_group(txn) != op.group:
         raise FsError(errno.EEXIST, f"this is Raft group {own_group(txn)}, not {op.group}")
@@ -211,8 +219,8 @@ def home(txn: ReadTxn, name: str) -> int:
     """Return the Raft group to ask about a volume.
 
     If this returns the local group and that group lacks the volume, the volume counts as nonexistent and its place is released.
-    A group that has handed a volume over must therefore return the target until its catalog has the new place. It must not do
-    so for longer, because the name may be reused.
+    So after a volume has moved away, this must return the move's target until the local catalog has the new place. From then on
+    the catalog must decide, because the name may be reused.
     """
     local, listed = local_place(txn, name), place(txn, name)
     if local is None and (move := moves.by_name(txn, name)).phase in (moves.Phase.HANDED_OVER, moves.Phase.LEAVING):
@@ -235,9 +243,10 @@ def is_listed_elsewhere(txn: ReadTxn, name: str, local_group: int) -> bool:
 
 
 def is_outdated(txn: ReadTxn, volume: int) -> bool:
-    """Whether this group was restored with a volume that has since moved away, or whose name belongs to a newer volume.
+    """Whether this group has a stale copy of the volume, as can happen after a restore.
 
-    Also true if damage makes it impossible to decide.
+    The copy is stale if the volume has since moved to another group, or if a newer volume has taken its name. Also returns True
+    if damage makes it impossible to decide.
     """
     value = txn.get(keys.volume(volume)) if exists(txn) else None
     try:
@@ -255,10 +264,10 @@ def may_create(txn: ReadTxn, name: str) -> bool:
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """Whether a registration may replace the listed place.
+    """Whether a registration of the place `new` may replace the place `old` in the catalog.
 
-    It may if it is identical, has a higher rank, or comes from the listed group but for another volume. In the last case, that
-    group has lost the listed volume in a restore.
+    This is allowed if `new` is identical, has a higher rank, or names another volume in the same group. In the last case, the
+    group has lost the old volume in a restore.
     """
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 

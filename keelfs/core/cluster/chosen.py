@@ -1,11 +1,11 @@
 """Selects the data that is copied to a mirror's own store: all files, some volumes, or some directory trees.
 
-A choice is a tuple of strings: VOLUME, or VOLUME/INODE for a directory, which stays chosen if it is renamed or moved. An empty
-choice means everything. A file is below a directory if any of its names is, so an orphan is below no directory. A file with
-names in more directories than one walk can visit is always copied.
+A *choice* is a tuple of strings, each either VOLUME or VOLUME/INODE. The second form selects a directory, even after a rename.
+An empty choice selects everything. A file is below a directory if any of its names is, so an orphan is below no directory. A
+file with too many hard links to check all its ancestors is always copied.
 
-A file also counts as below a directory if it is there in a snapshot. The walk follows saved parents as well as live ones,
-whichever snapshots they belong to. That may copy too much, but never too little.
+A file also counts as below a directory if it is there in a snapshot. The search for ancestors follows both live parents and the
+parents that any snapshot has saved. That may copy too much, but never too little.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Forks of the state: after a restore, a recovery or a promotion, no number is used that the other branch may have used.
+"""Keeps the numbers of a fork apart from those of its original, after a restore, a recovery or a promotion.
 
-Caches, objects and the kernels of mounts remember numbers that the state has forgotten. The counters therefore skip ahead. The
-caller draws the distance (metaserver/replica/distances.py), so that two forks of one state differ.
-docs/internals/objects.md gives an overview.
+The original may have assigned numbers that the fork does not know, and caches, objects and the kernels of mounts still use
+them. The fork's counters therefore skip ahead. The caller picks the distance at random (metaserver/replica/distances.py), so
+that two forks of one state differ too. docs/internals/objects.md gives an overview.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.model import ORIGIN_SHIFT
 from keelfs.core.txn import WriteTxn
 
-#: The minimum distance between forks. It exceeds the numbers that a cluster uses between two forks.
+#: A fork skips at least this many numbers, which is more than a cluster uses between two forks.
 APART: Final = 1 << 40
 #: A restart skips at least this many slice numbers.
 RESTART: Final = 1 << 26
@@ -28,9 +28,13 @@ FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
 
 def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
-    """Skip numbers that may be in use. A fork also closes all sessions, whose mounts may have used more than is recorded."""
+    """Advance the counters past numbers that may be in use.
+
+    A fork also closes all sessions, because their mounts may have used more numbers than the state records.
+    """
     if not op.is_fork:
-        # A Raft group owns only every GROUPS_MAX-th stripe, so it must skip further to pass RESTART numbers of its own.
+        # A Raft group owns only one in GROUPS_MAX ranges of numbers (numbers.py), so it must skip further to pass RESTART
+        # numbers of its own.
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
         return Result()
     raise_counters(txn, op.distance)
@@ -46,7 +50,7 @@ def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
 
 
 def abort_moves(txn: WriteTxn, ctx: Context) -> None:
-    """Abort the uncommitted moves, because the other branch may have given their volumes to a third Raft group."""
+    """Abort the uncommitted moves of volumes, because the fork's original may have moved them to a third Raft group."""
     for volume, move in list(moves.all_moves(txn)):
         if move.phase in moves.UNCOMMITTED:
             moves.store(txn, volume, move.after_abort("its Raft group was restored, recovered or promoted", ctx.wall_ns))

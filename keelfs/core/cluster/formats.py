@@ -1,9 +1,11 @@
 """The format of the state, which says what the log may contain and how it is applied.
 
-All nodes must apply an entry in the same way, whichever release they run. So a release that adds an operation, reads a new
-field of one, or writes other bytes increases NEWEST, and uses the change only in a state that has this format.
-`keelfs cluster finalize` raises the state's format when every member supports it. Until then a node can be downgraded.
-The leader does the same before it creates a cluster's first volume.
+All nodes must apply an entry in the same way, whichever release they run. So a release must increase NEWEST if it adds an
+operation, reads a new field of an operation, or writes different bytes. It may use the new behavior only once the state has
+that format.
+
+`keelfs cluster finalize` raises the state's format when every member supports the new one. Until then a node can be downgraded.
+The leader also raises the format before it creates a cluster's first volume.
 """
 
 from __future__ import annotations

@@ -8,20 +8,22 @@ Rules
    index i they are byte for byte what the source had at i.
  - A record is applied exactly once. Any record other than the next one is skipped, whichever node proposes it, because the
    leader may change at any moment.
- - The mirror computes the digest of each record's writes, as the source did. A difference halts the mirror permanently; the key
-   records where.
- - A mirror may have an object store of its own. The key records it too, with the record up to which it has all data. The
-   volumes' settings remain the source's until the mirror is promoted; then they name the mirror's store.
- - Records may come through another mirror of the same source (`through`). They are identical.
- - A mirror may have only some of the volumes (volumes.py). It skips the entries of others and records only the source's
-   progress. Its own entries give the same bytes, and so the same digest, as with all volumes. Such a mirror cannot be promoted.
+ - The mirror computes the digest of each record's writes, as the source did. A mismatch halts the mirror permanently, and
+   MIRROR stores the index at which that happened.
+ - A mirror may have an object store of its own. MIRROR names that store, and the index up to which all data was copied into it.
+   The volumes' settings name the source's store until the mirror is promoted, and the mirror's store afterwards.
+ - Records may be relayed, unchanged, by another mirror of the same source (`through`).
+ - A mirror may have only some of the volumes (volumes.py). For an entry of any other volume, it only records the source's
+   progress. The entries that it does apply write the same bytes as at the source, so their digests match. Such a mirror cannot
+   be promoted.
  - Without the key, the state is not a mirror. `EndMirror` removes the key, and from then on the cluster accepts its own writes.
  - A mirror stops before the record that fences its source (succession.py). `TurnMirror` lets it follow the promoted cluster
-   instead, provided that it has exactly the records with which that cluster was promoted. Both states are then equal.
- - In a switchover, the fence writes this key at the source too, with the source's own id and index 0. The source then applies
+   instead, provided that both had applied exactly the same records, so that their states are equal.
+ - In a switchover, the fence writes MIRROR at the source too, with the source's own id and index 0. The source then applies
    `TurnMirror` like any other mirror.
- - A site's volumes may be in several stores, but the key names only one. For a volume in another store, the setting
-   `site_stores` maps the named store to the volume's actual store at that site, so its objects stay where they are.
+ - A site's volumes may be in several stores, but MIRROR names only one. A volume in another store has the setting
+   `site_stores`, which maps the store in MIRROR to the volume's actual store at that site. So the volume's objects can stay
+   where they are.
 """
 
 from __future__ import annotations
@@ -78,7 +80,10 @@ class MirrorStoreRecord(NamedTuple):
         return chosen.of_volume(self.only, volume) is not Coverage.NONE
 
     def is_changed_by(self, progress: MirrorStore) -> bool:
-        """Whether a progress report would change this record. Once the store is whole, the index never decreases."""
+        """Whether a progress report would change this record.
+
+        After the initial copy, a report with a lower index is ignored.
+        """
         is_same = (progress.index, progress.incomplete) == (self.index, self.incomplete)
         return not self.whole or (progress.index >= self.index and not is_same)
 
@@ -91,7 +96,7 @@ class Mirror(NamedTuple):
     - `halted`: why the mirror applies no more records; empty if it is not halted.
     - `through`: the addresses of another mirror that supplies the records; empty if the source supplies them.
     - `volumes`: the mirrored volumes; empty means all.
-    - `site`: as in positions.Holdings.
+    - `site`: the mirror's ID, which is the same in all its Raft groups.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -162,7 +167,8 @@ def complete_up_to(txn: ReadTxn) -> tuple[int, int]:
     mirror = find(txn)
     if mirror is None:
         return 0, 0
-    if mirror.store is None or not mirror.store.whole:  # the initial copy skips data that is no longer referenced
+    # The initial copy skips data that is no longer referenced, so the source need not keep removed data for it.
+    if mirror.store is None or not mirror.store.whole:
         return mirror.index, mirror.now_ns
     return mirror.store.index, mirror.store.now_ns
 
@@ -244,8 +250,8 @@ def follow(
     errors are EINVAL if the record is not the next one or this is not a mirror, EIO if the mirror is halted, and EROFS at the
     fence. None is a point at which to pause, as in machine.steps.
 
-    `apply` receives the source's fence, if any. The fence and the MIRROR key are read once, and the key is written once, for
-    all records, because a record is often a single change and must cost no more than at the source.
+    `apply` receives the source's fence, if any. The fence and the MIRROR key are read only once per call, and MIRROR is written
+    only once. This matters because a record often holds a single change, and must cost no more here than at the source.
     """
     mirror = find(txn)
     if mirror is None:
@@ -260,7 +266,7 @@ def follow(
         if halted or not op.previous <= index < entry.index or kind is Fence:
             yield _refusal(op, index, halted)
         elif mirror.volumes and not entry.items:
-            # The entry belongs to a volume that is not mirrored, so its digest cannot be computed and is adopted instead.
+            # The entry belongs to a volume that is not mirrored. Its digest cannot be computed here, so trust the source's.
             index, digest, now_ns = entry.index, op.digest, max(now_ns, entry.now_ns)
             buffer.put(keys.TIME, codec.encode_counter(now_ns))
             yield Result(count=1)
@@ -400,7 +406,7 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
 
 
 def _store_for_backups(txn: ReadTxn, op: EndMirror) -> str:
-    """Return the mirror's own store or, in a failback, the store that held this cluster's backups before."""
+    """Return the store for the promoted cluster's backups: its own store or, in a failback, its former backup store."""
     last = succession.switchover(txn)
     if op.former_store and last is not None and last.cluster == op.cluster and last.backups:
         return last.backups.partition(" ")[2]
@@ -491,15 +497,15 @@ def with_own_store(mirror: Mirror, op: EndMirror) -> EndMirror:
 
 
 def _switch_stores(txn: WriteTxn, op: EndMirror) -> None:
-    """Move the volumes to another store. Data that was not copied is read from the previous one."""
+    """Point the volumes' settings at the promoted mirror's store. Data that was not copied is read from the old store."""
     for key, value in list(txn.scan(keys.VOLUME)):
         volume = codec.decode_volume(keys.short_at(key, 1), value)
         old_settings = json.loads(volume.settings_json or "{}")
         old_store, store = old_settings.get("store", ""), store_at(op.store, volume.settings_json)
         coverage = chosen.of_volume(op.only, volume.name)
         if old_store != store and coverage is not Coverage.NONE and (old_store or not volume.away):
-            # A volume that is moving between Raft groups will be served with this record later. Its copy cannot count as whole,
-            # because neither group has copied its last data.
+            # A volume that is moving between Raft groups (`away`) will be served with these settings later. Its copy cannot
+            # count as complete, because neither group has copied the volume's latest data.
             is_whole = op.whole and coverage is Coverage.ALL and not volume.away
             moving = {"far_store": old_store, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
             changes: dict[str, object] = {**(slice_classes.leaving_store(old_settings) if is_whole else moving)}

@@ -1,4 +1,7 @@
-"""Reads the keys that move with a volume, in the form that the target must store. Callers may pause between values."""
+"""Reads the keys of a volume that moves to another Raft group, in the form that the target group must store.
+
+Callers may pause between values.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,10 @@ def scan(txn: ReadTxn, volume: int) -> Iterator[bytes]:
 
 
 def leftovers(txn: ReadTxn, volume: int) -> Iterator[tuple[bytes, int]]:
-    """Like `scan`, but yield the keys to delete, in deletion order, each with the work of deleting it, counted in keys.
+    """Yield (key, work) for each key that must be deleted to remove the volume from this group, in deletion order.
 
-    The volume's own record is skipped. So are damaged keys, which are left to fsck.
+    `work` is the cost of the deletion, counted in keys. As in `scan`, a skipped key is yielded as b"". The volume's own record
+    is skipped. So are damaged keys, which are left to fsck.
     """
     for key, value in _pairs(txn, volume):
         try:
@@ -59,8 +63,9 @@ def _pairs(txn: ReadTxn, volume: int) -> Iterator[tuple[bytes, bytes]]:
 def changes(txn: ReadTxn, volume: Volume, key: bytes, shift_ns: int) -> list[Change]:
     """Return the changes that bring one of the volume's keys up to date at the target.
 
-    A chunk is sent with the keys of its slices. Otherwise they could be missed, because they need not change when a slice
-    passes from a chunk that was not sent yet to another chunk. `shift_ns` is how far the target's steady time is ahead.
+    A chunk is always sent with the keys of its slices. Otherwise those keys could be missed: a slice can pass from an unsent
+    chunk to another chunk without any change to its own keys. `shift_ns` is how far the target's steady time is ahead of this
+    group's.
     """
     value = txn.get(key)
     if value is None:

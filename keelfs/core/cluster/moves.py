@@ -5,8 +5,8 @@ A volume has no record until its first move begins, unless it was loaded from a 
     source   HERE -> COPYING -> PAUSED -> HANDED_OVER -> LEAVING -> GONE       an abort: COPYING or PAUSED -> HERE
     target   GONE -> DISCARDING -> ARRIVING -> ARRIVED -> HERE                 an abort: ARRIVING -> DISCARDING -> GONE
 
-While a group has keys of a volume that it does not own, the volume's record is marked `away`, and no query finds it. The volume
-keeps its name there.
+While a group has keys of a volume that it does not own, the volume's record is marked `away`, and no query finds the volume.
+The volume's name stays in use in that group.
 """
 
 from __future__ import annotations
@@ -55,11 +55,12 @@ class Move:
 
     - `group`: the other Raft group in the last move.
     - `batches`: the number of batches that the target has received.
-    - `aborted`: the groups that may still have keys of an aborted move, each with the ticket that discards them.
+    - `aborted`: (group, moves, attempt) for each group that may still have keys from an aborted move. The last two numbers are
+      the Ticket that makes the group discard those keys.
     - `why`: the reason for the last abort.
     - `since`: the log index at which the volume arrived here.
     - `owner`: the cluster id that owns the volume's objects, as long as the volume is in the Raft cluster `owner_in`.
-    - `dropped`: the target's cursor, in hex, while it deletes its list of received keys.
+    - `dropped`: the key, in hex, up to which the target has deleted its list of received keys.
     - `arrived_ns`: the steady time at which the volume arrived or finished loading. Unlike an index, it stays valid after a
       restore or a promotion.
     """
@@ -184,7 +185,10 @@ def by_name(txn: ReadTxn, name: str) -> Move:
 
 
 def incomplete(txn: ReadTxn) -> list[int]:
-    """Return the volumes of other groups that have keys in this state. While there are any, fsck cannot check or repair it."""
+    """Return the volumes of other groups that have keys in this state.
+
+    While there are any, fsck can neither check nor repair the state.
+    """
     return [volume for volume, move in all_moves(txn) if move.is_away and move.is_under_way]
 
 

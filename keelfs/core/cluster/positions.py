@@ -65,8 +65,11 @@ def holdings_in(message: Any) -> Holdings:
 
 
 class MirrorPosition(NamedTuple):
-    """A mirror's progress. `cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The
-    mirror has everything up to `index`, which was written at `now_ns`. This was recorded at `reported_ns`."""
+    """A mirror's progress, as recorded at the time `reported_ns`.
+
+    `cluster` is the mirror's id. Despite its name, `source` holds the admin addresses of the mirror's nodes, separated by
+    commas. The mirror has everything up to the entry `index`, which was written at `now_ns`.
+    """
 
     cluster: str
     source: str
@@ -94,7 +97,7 @@ def decode(key: bytes, value: bytes) -> MirrorPosition:
         raise CorruptState(f"the position of a mirror cannot be read: {error}") from error
 
 
-@lru_cache(MIRRORS_MAX)  # each report reads all positions
+@lru_cache(MIRRORS_MAX)  # cached, because all positions are decoded whenever a mirror reports
 def _holdings(text: str) -> Holdings:
     """Parse a mirror's holdings from JSON. Raises ValueError or TypeError."""
     site, announced, in_part, own_store, covers, incomplete = json.loads(text)

@@ -7,11 +7,12 @@ Rules
  - Each promotion increases the epoch by one. A fence has a higher epoch than the cluster that it fences.
  - A fenced cluster changes no files, whichever client asks and whichever node leads: `apply` refuses it (machine.py). Work that
    only finishes earlier operations (sessions, orphans, removed trees) continues.
- - The fence of a switchover *pauses* the cluster: nothing at all changes, not even the time. So its state stays the one that
-   its successor starts from, and it can become a mirror without a new copy (mirror.py).
- - The first cluster that fences is the successor. Any other is refused, because two clusters cannot own the same data.
- - The entry of a fence holds nothing else, so every acknowledged change is either before it or after it. Mirrors stop before
-   it.
+ - The fence of a switchover *pauses* the cluster: nothing at all changes, not even the time. The paused state therefore equals
+   the state from which the successor starts, so the cluster can become a mirror without a new copy (mirror.py).
+ - The first cluster to fence this one becomes its successor. A fence from any other cluster is refused, because two clusters
+   cannot own the same data.
+ - A fence is alone in its log entry, so every acknowledged change is either before or after that entry. Mirrors stop before the
+   fence.
  - Versions never run backwards, although a mirror's own log may be shorter than its source's. A version is the index of the
    log entry plus `versions_ahead`, which each promotion sets, and a move may raise. Never compare a version with a log index.
 """
@@ -56,11 +57,11 @@ class Handover:
     index: int
     digest: str  # hexadecimal
     at: int
-    clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
+    clients: str = ""  # only in FENCE: the addresses where the successor serves clients, separated by commas
     own: str = ""  # the promoted cluster's own id; a copy that is restored elsewhere has a different id
-    ahead: int = 0  # only for an epoch: see `versions_ahead`
-    store: str = ""  # only for an epoch: where the backups of a promoted mirror with its own store belong
-    backups: str = ""  # with `store`: the archive and the store of the backups at that time
+    ahead: int = 0  # only in EPOCH: the offset from a log index to its version
+    store: str = ""  # only in EPOCH, if the promoted mirror has its own store: where its backups should go
+    backups: str = ""  # set with `store`: the archive and the store that the backups used at the promotion
     former_store: str = ""  # only in a switchover: the store that the former owner keeps as a mirror
 
 
@@ -120,7 +121,7 @@ def versions_ahead(txn: ReadTxn) -> int:
     return 0 if epoch_value is None and ahead_value is None else _ahead(epoch_value, ahead_value)
 
 
-@lru_cache(4)  # each entry reads it
+@lru_cache(4)  # cached, because this is called for every entry
 def _ahead(epoch_value: bytes | None, ahead_value: bytes | None) -> int:
     try:
         return max(decode(epoch_value).ahead if epoch_value else 0, codec.decode_counter(ahead_value) if ahead_value else 0)

@@ -1,7 +1,8 @@
 """The digests of a slice's blocks, with which readers verify what other members of a cache group send them.
 
-The writer commits them together with the slice, and they never change. They are deleted with the slice's last owner. A slice
-may have none, and then no cache group shares it. The servers do not interpret digests (docs/internals/objects.md, "Digests").
+The writer commits the digests together with the slice, and they never change. They are deleted when no chunk refers to the
+slice any more. A slice without digests is not shared in cache groups. The servers do not interpret digests
+(docs/internals/objects.md, "Digests").
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def record(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes)
             txn.put(keys.digests(slice_id), _VERSION + digests)
 
 
-@lru_cache(64)  # one commit may bring a thousand slices
+@lru_cache(64)  # cached, because one commit may have a thousand slices
 def _block_bytes(volume: bytes) -> int:
     return block_bytes_of(codec.decode_volume(0, volume).settings_json)
 

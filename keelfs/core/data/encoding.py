@@ -16,7 +16,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 
 SETTINGS: Final = frozenset({"compression", "encryption"})
-#: Encrypted volumes accept spills. A mount encrypts them, which adds some bytes to each slice.
+#: Encrypted volumes accept spills too. The mount encrypts them, so a spilled slice may be this much larger than its data.
 SPILL_EXTRA_BYTES: Final = 48
 COMPRESSIONS: Final = ("none", "lz4", "zstd")
 DATA_KEYS_MAX: Final = 100
@@ -31,7 +31,8 @@ def changed(settings: dict[str, Any], changes: dict[str, Any], next_slice: int) 
     """
     stored = dict(changes)
     if "compression" in changes and check_compression(changes["compression"]) == "none" and "compression" not in settings:
-        del stored["compression"]  # the presence of the setting means that objects may be compressed
+        # Do not store "none", because the mere presence of the setting means that objects may be compressed.
+        del stored["compression"]
     if "encryption" in changes:
         stored["encryption"] = _next_encryption(settings, changes["encryption"], next_slice)
         stored["inline_bytes"] = 0  # inline data would not be encrypted
@@ -52,7 +53,7 @@ def check_compression(value: object) -> object:
 def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
     """Validate and return an encryption setting. Raises FsError.
 
-    With `may_be_open`, the first slice of a data key may still be null.
+    Each data key records the first slice number to which it applies. With `may_be_open`, that number may still be null.
     """
     if not (
         _has_fields(value, serial=int, key_id=str, data_keys=list)

@@ -1,15 +1,18 @@
 """The extents of one chunk, in their stored form: sorted, disjoint, 24 bytes each.
 
-A commit lays one extent (or a hole) over the chunk. Extents below it are cut. Only the extents that the new range touches are
-decoded; they are found by bisection. When a slice has no extent left in the chunk, the chunk releases it, and slices.py checks
-for other owners.
+A commit writes one extent (or a hole) over the chunk, and trims the extents that it overlaps. Only those extents are decoded,
+and they are found by bisection. When a slice has no extent left in the chunk, the chunk releases the slice, and slices.py
+checks whether other chunks still refer to it.
 
-The extents of a slice need not be adjacent, because small writes share a slice. They are found by searching for its number. An
-extent of ZEROS is a range that is allocated and was never written. It has no owners, and adjacent ones are merged, so that a
-file which is allocated in small steps keeps one extent.
+The extents of a slice need not be adjacent, because small writes share a slice. They are found by searching for the slice's
+number.
 
-A record whose only extent is zeros from end to end may stand for a run of chunks: `off` is the number of equal chunks before
-it, which have no records. So a few records allocate a range of any size. slices.py hides runs from all other modules.
+An extent of ZEROS is a range that is allocated but was never written. ZEROS has no reference count. Adjacent extents of ZEROS
+are merged, so that a file that is allocated in small steps keeps one extent.
+
+Consecutive chunks that consist entirely of ZEROS may form a *run*. Only the last chunk of a run has a record, and its extent
+reuses `off` for the number of preceding chunks in the run. So a few records can allocate a range of any size. slices.py hides
+runs from all other modules.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ _LENGTH_AT: Final = 4
 _SIZE_AT: Final = 20
 _INLINE: Final = 1 << 31
 _NOT_INLINE: Final = bytes(range(128))  # the possible first bytes of a size without the inline flag
-#: Up to this many slices are searched for one by one.
+#: Up to this many slices are searched for one by one. For more, all slice numbers of the chunk are decoded once.
 _FEW: Final = 8
 #: A chunk is charged for its metadata if that exceeds its data: EXTENT_CHARGE bytes for each extent, plus 1/_INLINE_PART of its
 #: inline slices, which are stored whole even if they are partly overwritten. The first chunk has an allowance, so that small
@@ -286,8 +289,8 @@ def inline_bytes(value: bytes) -> int:
 def allocated(index: int, value: bytes) -> int:
     """Return the bytes that are charged for the record of chunk `index`.
 
-    These are the bytes that its extents cover, in all chunks that it represents, or the charge for its metadata (EXTENT_CHARGE)
-    if that is higher. Removing extents never increases the result.
+    The charge is the number of bytes that the extents cover, including all chunks of a run. If the charge for the metadata
+    (EXTENT_CHARGE) is higher, that applies instead. Removing extents never increases the result.
     """
     count = check(value)
     covered: int

@@ -12,11 +12,12 @@ Another session has written a file if its contents are newer than all of these v
 The last two are the versions of whole log entries. The leader therefore ends an entry after a late change, so that no other
 session's write shares its version (metaserver/replica/writes.py).
 
-The leader checks a journaled change before it logs it (metaserver/lease/conflicts.py). `apply` checks the other kind, because
-its verdict depends on the commits that were sent before it.
+The leader checks a journaled change for conflicts before logging it (metaserver/lease/conflicts.py). A commit of buffered data
+is checked in `apply` instead, because the outcome depends on the commits that were sent before it.
 
-A session's late writes are spread over PAGES keys, and are deleted with the session. A full page forgets its oldest file, which
-can only cause a needless refusal. The record of a removed file does no harm, because inode numbers are never reused.
+The records of a session's late writes are spread over PAGES keys, called pages, and are deleted with the session. A full page
+drops its oldest file, which at worst causes a needless refusal. The record of a removed file does no harm, because inode
+numbers are never reused.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: A special value of `Item.seen`, which makes the commit conflict with any contents.
 NOTHING_SEEN: Final = 1
 REWRITTEN: Final = "another mount has written the file"
-#: The pages hold twice as many files as a journal has changes. They are small, because each late write rewrites one.
+#: Together, the pages have room for twice as many files as a journal has changes. Each page is small, because every late write
+#: rewrites a whole page.
 PAGES: Final = 256
 PAGE_FILES: Final = 32
 
@@ -49,10 +51,11 @@ def is_rewritten(txn: ReadTxn, session: int, ino: int, seen: int, *, is_journale
 
 
 def apply(txn: WriteTxn, ctx: Context, item: Item, run: Callable[[], Result]) -> Result:
-    """Apply a late change with `run`, and record the files that it writes and that no other session has written."""
+    """Apply a late change by calling `run`. Record each file that it writes, unless another session has written that file."""
     op = item.op
     is_journaled = bool(item.at_ns)
-    inos = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]  # a run has no `seen`: it writes only new files
+    # A Run has no `seen`, and needs none, because it writes only new files.
+    inos = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]
     untouched = [ino for ino in inos if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=is_journaled)]
     if type(op) is CommitSlices and not is_journaled:
         # An append overwrites nothing, so it may follow another session's write. Any other commit could destroy that write.
@@ -68,8 +71,11 @@ def apply(txn: WriteTxn, ctx: Context, item: Item, run: Callable[[], Result]) ->
 
 
 def record_resent(txn: WriteTxn, item: Item, original: Result) -> None:
-    """Record a commit that was applied in time, but is sent again after its session has expired. Another session's write may
-    share its version. That does not break L4, because such a write came before the expiry."""
+    """Record a commit that was applied in time, but is sent again after its session has expired.
+
+    Another session's write may have the same version as the commit. That does not break L4, because such a write came before
+    the expiry.
+    """
     if type(item.op) is CommitSlices and not (item.at_ns or item.op.append) and original.inode is not None:
         _record(txn, item.session, original.inode.ino, original.inode.data_version)
 

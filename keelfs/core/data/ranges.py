@@ -1,14 +1,15 @@
 """Operations on ranges of a file: fallocate and copy_range, as changes of its chunk records.
 
-A plan is a list of changes, at most one per record. Planning decides and may refuse; `write` writes. Data never moves: extents
-are cut, shifted and shared. Ranges are exact to the byte; only operations that shift the file need multiples of UNIT.
+Each operation first builds a plan, which is a list with at most one change per record. Only planning can fail, and `write` then
+applies the plan. No data is copied: extents are cut, shifted and shared. Ranges are exact to the byte, except that collapsing
+and inserting need multiples of UNIT.
 
 Copying, allocating, zeroing and punching accept ranges of any length, but handle only `step_length` bytes at a time: at most
 STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not delayed. The caller continues from there.
 
-A shift cannot be split. Beyond SHIFTED_CHUNKS_MAX chunks or SHIFTED_EXTENTS_MAX extents it is refused with EFBIG, like any
-change that takes a chunk beyond its limits (extents.require_capacity). The inline bytes of a record are sent in one answer, so
-there are at most INLINE_CHUNK_MAX.
+Collapsing and inserting shift the rest of the file, which cannot be done in steps. A shift of more than SHIFTED_CHUNKS_MAX
+chunks or SHIFTED_EXTENTS_MAX extents is refused with EFBIG, like any change that takes a chunk beyond its limits
+(extents.require_capacity). A chunk may hold at most INLINE_CHUNK_MAX inline bytes, because they must fit into one answer.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
 
 
 def batch_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
-    """Return the first batch of runs beyond a file's end if they are too many for one operation, and [] otherwise."""
+    """Return the first batch of chunk records beyond a file's end, or [] if one operation can handle them all."""
     batch: list[ChunkRun] = []
     total = 0
     for run in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):
@@ -169,8 +170,10 @@ def read(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[FileExten
 
 
 def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[FileExtent]) -> list[ChunkChange]:
-    """Replace the contents of the range by `new`, with holes between. `new` is in order, and its slices already have an
-    owner."""
+    """Replace the contents of the range by the extents in `new`, leaving holes between them.
+
+    `new` must be sorted, and some chunk must already refer to each of its slices.
+    """
     by_chunk: dict[int, list[Extent]] = {}
     for extent in new:
         _append(by_chunk, *extent)

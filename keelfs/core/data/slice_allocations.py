@@ -1,11 +1,12 @@
 """Allocations of slice numbers: which slices a session may add to files.
 
-Only a number allocated to the session can enter an extent map, from AllocateIds until the session ends or returns the range.
-After that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in
-use, nor queued for deletion, nor allocated will never be needed (docs/internals/objects.md).
+A session may commit only slice numbers that are allocated to it. An allocation lasts from AllocateIds until the session closes
+or returns the range. After that, its numbers can never be committed, because they are not allocated again. Garbage collection
+relies on this: an object whose slice is neither in use, nor queued for deletion, nor allocated will never be needed
+(docs/internals/objects.md).
 
-Each session has one small value. Clients return a range when they have nothing left to commit from it, so a session has only a
-few. If a client never returns any, its oldest ranges are revoked.
+All ranges of a session are stored in one small value. Clients return a range when they have nothing left to commit from it, so
+a session has only a few ranges. If a client never returns any, its oldest ranges are revoked.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 Ranges = Sequence[tuple[int, int]]
 
 RANGES_MAX: Final = 256
-NUMBERS_MAX: Final = 1 << 21  # the limit for all ranges of a session together, which bounds its pages (slice_uses.py)
+# The limit for all ranges of a session together. It bounds the number of pages, which are the bitmaps of the slice numbers that
+# the session has used (slice_uses.py).
+NUMBERS_MAX: Final = 1 << 21
 
 _last: Final = itemgetter(1)
 
@@ -39,9 +42,10 @@ def of_session(txn: ReadTxn, session: int) -> Ranges:
 
 
 def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes, bytes]:
-    """Check these uses, and return the updated pages for `write`.
+    """Check that a session may commit these slices, and return the updated pages for `write`.
 
-    Raises EINVAL unless each slice is allocated to the session, and is either unused or an open pack.
+    Raises EINVAL unless each slice is allocated to the session, and is either unused or a pack that still has unused bytes at
+    its end.
     """
     value = txn.get(keys.slice_allocation(session))
     if value is None:
@@ -63,7 +67,10 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes,
 
 
 def require_in_store(settings: StateSettings, number: int) -> None:
-    """Raise EIO for a new slice whose objects may be only in a former store: a move copies only committed slices."""
+    """Raise EIO for a new slice whose number was allocated before the volume switched to another object store.
+
+    The slice's objects may exist only in the old store, because the switch copies only committed slices.
+    """
     if number < settings.slices_min:
         raise FsError(errno.EIO, f"slice {number} was begun before the volume moved to another store; write the data again")
 
@@ -74,7 +81,7 @@ def write(txn: WriteTxn, pages: dict[bytes, bytes]) -> None:
 
 
 def has_page(ranges: Ranges, last: int) -> bool:
-    """Whether a page of one of these ranges ends with this number."""
+    """Whether `last` is the last slice number of a page within one of these ranges."""
     allocation = range_of(ranges, last)
     return allocation is not None and slice_uses.page_of(last, *allocation) == last
 
@@ -97,7 +104,8 @@ def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection
 
 
 def drop_session(txn: WriteTxn, session: int) -> None:
-    with contextlib.suppress(CorruptState):  # the session must close; a repair removes its pages
+    # The session must close even if its allocations are damaged. A repair then removes the leftover pages.
+    with contextlib.suppress(CorruptState):
         for first, last in of_session(txn, session):
             slice_uses.forget(txn, first, last)
     txn.delete(keys.slice_allocation(session))

@@ -1,11 +1,11 @@
-"""Which of its allocated slice numbers a session has used, and which of its packs it may still join (invariants I12, I36).
+"""Tracks which slice numbers a session has used, and which of its packs have bytes left (invariants I12, I36).
 
-The state does not record the first owner of a slice. If a number entered two files as new, removing one would delete the data
-of the other. So each allocated range is divided into pages, with one bit per number. A page exists from its first use until the
-allocation ends.
+The state does not count the first reference to a slice. If two files both committed the same number as a new slice, removing
+one would delete the data of the other. So each allocated range is divided into *pages*, with one bit per number. A page exists
+from its first use until the allocation ends.
 
-A pack is open while its end is unused. A join must take bytes beyond all earlier ones, so it cannot regain those of another
-file.
+A commit *joins* a pack if it uses further bytes of a pack that was committed before. The pack is *open* while it has unused
+bytes at its end. A join must start after all bytes that were used so far, so that it cannot gain access to another file's data.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def added(page: bytes | None, session: int, use: SliceUse) -> bytes:
 
 
 def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
-    """Coalesce uses without changing their effect: a valid join is merged into a directly preceding use of the same pack."""
+    """Shorten a list of uses without changing its effect, by merging consecutive valid uses of the same pack."""
     firsts: list[SliceUse] = []
     ends: list[int] = []
     for use in uses:
@@ -81,7 +81,10 @@ def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
 
 
 def close_packs(txn: WriteTxn, slice_ids: set[int]) -> None:
-    """Forbid further joins of these slices. They are leaving the delete queue, which has prevented joins until now."""
+    """Forbid further joins of these slices, which are leaving the delete queue.
+
+    Until now, their entries in that queue have prevented joins.
+    """
     key = page = b""
     for number in sorted(slice_ids):
         if keys.slice_uses(number) > key:

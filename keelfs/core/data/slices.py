@@ -4,7 +4,8 @@ An owner is a chunk record that holds at least one extent of the slice. The firs
 further ones (keys.SLICE_REFS). An operation that changes several records calls `share` before `release`, so that a slice which
 moves from one record to another is not freed in between.
 
-Mounts process the delete queue, or the leader if they have no store credentials. FinishDeletes removes the entries.
+Mounts process the delete queue. If they have no credentials for the store, the leader does. FinishDeletes then removes the
+entries from the queue.
 
 Chunk records are read and written only here: a record may stand for a run of chunks (extents.py), which the callers do not see.
 """
@@ -21,9 +22,9 @@ from keelfs.core.data.extents import SliceRef
 from keelfs.core.model import CHUNK_BYTES, Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Fewer chunks than this are looked up one by one.
+#: A range of up to this many chunks is read key by key instead of with a scan.
 _FEW: Final = 4
-#: A file with fewer allocated bytes than two chunks has no runs, so most files need no search.
+#: A file with fewer allocated bytes than this cannot contain a run of several chunks, so most files need no search for one.
 _RUN_BYTES_MIN: Final = 2 * CHUNK_BYTES
 
 
@@ -39,21 +40,21 @@ class ChunkRun(NamedTuple):
 
 
 def share(txn: WriteTxn, slice_refs: Iterable[SliceRef]) -> None:
-    """Add a record as an owner of these slices, which already have one."""
+    """Add one owner to each of these slices. Each slice must already have an owner."""
     for ref in slice_refs:
         add_owners(txn, ref.slice, 1)
 
 
 def add_owners(txn: WriteTxn, slice_id: int, count: int) -> None:
-    """Add `count` records as owners of a slice that already has one."""
+    """Add `count` owners to a slice, which must already have an owner."""
     txn.put(keys.slice_refs(slice_id), codec.encode_counter(further_owners(txn, slice_id) + count))
 
 
 def regain(txn: WriteTxn, slice_refs: Iterable[SliceRef], inline: Mapping[int, bytes]) -> None:
     """Add a record as an owner of slices that may have lost their last owner in the meantime.
 
-    A freed slice is restored: it is taken off the delete queue, without its digests, or if it is inline, its data is rewritten
-    from `inline`.
+    A slice that was freed is restored. If it is inline, its data is rewritten from `inline`. Otherwise it is taken off the
+    delete queue, but its digests stay lost.
     """
     for ref in slice_refs:
         if not is_freed(txn, ref):

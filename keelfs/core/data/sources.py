@@ -1,4 +1,7 @@
-"""The rules for a volume's setting `sources`: the prefixes whose objects its files may refer to (docs/internals/objects.md)."""
+"""Validates a volume's setting `sources` (docs/internals/objects.md).
+
+The setting lists the URL prefixes of the foreign objects that the volume's files may read in place.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ _SCHEMES: Final = ("s3://", "gs://", "az://")
 
 
 def has_any(settings_json: str) -> bool:
-    """Whether a volume's files may refer to foreign objects. True also if settings that mention sources are damaged."""
+    """Whether a volume's files may refer to foreign objects.
+
+    Settings that cannot be parsed count as True if they contain the word "sources".
+    """
     try:
         return f'"{SETTING}"' in settings_json and bool(parse_object(settings_json).get(SETTING))
     except FsError:

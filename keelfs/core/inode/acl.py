@@ -28,7 +28,7 @@ GROUP: Final = 0x08
 MASK: Final = 0x10
 OTHER: Final = 0x20
 
-#: The mounting kernel reads at most a page of 4096 bytes.
+#: The kernel reads at most 4096 bytes of an ACL from a mount, which is room for this many entries.
 ENTRIES_MAX: Final = 511
 
 _VERSION: Final = 2
@@ -147,7 +147,8 @@ def _with_shifts(acl: Acl) -> list[tuple[AclEntry, int | None]]:
 def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], bool], barring: tuple[int, ...] = ()) -> bool:
     """Whether a user who does not own the inode has all permissions in `want`, by the access check of acl(5).
 
-    `gid` is the inode's group. `member` returns whether the user is in a given group. Cred describes `barring`.
+    `gid` is the inode's group. `member` returns whether the user is in a given group. The groups in `barring` can only take
+    access away.
     """
     mask = next((entry.perm for entry in acl if entry.tag == MASK), _ALL)
     for entry in acl:

@@ -1,7 +1,7 @@
 """Stores ACLs: each distinct value once per volume, under a number, with a reference count.
 
-So a tree on which `setfacl -R` set one ACL stores it once, not a million times. An inode's `acl` and `default_acl` are two
-references. A value is found by a digest of its bytes and its volume's number. It is deleted with its last reference, and its
+An ACL that `setfacl -R` sets on a million files is thus stored only once. An inode's `acl` and `default_acl` each count as one
+reference. An ACL is looked up by a digest of its bytes and its volume's number. It is deleted with its last reference, and its
 number is not reused. Volumes share no ACLs, so that each volume can be mirrored without the others (volumes.py).
 
 `number_of` only reads, so that an operation can check before it writes; `use` and `release` write.

@@ -28,7 +28,7 @@ UNLIMITED: Final = sys.maxsize
 
 
 def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = REACH) -> Iterator[tuple[int, list[int]]]:
-    """Yield each starting directory with the chain of directories from it upward that have not been visited yet.
+    """Yield (start, chain) for each of `starts`. The chain lists `start` and its ancestors, except those visited before.
 
     Stops when the budget `reach` is used up. `parent_of` must return 0 for a root. Raises CorruptState for a cycle.
     """
@@ -47,7 +47,7 @@ def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = R
 
 
 def sums(amounts: dict[int, T], add: Callable[[T, T], T], parent_of: Callable[[int], int], reach: int = REACH) -> dict[int, T]:
-    """Propagate `amounts` up the tree: for each directory that `climb` visits, return the sum at and below it."""
+    """Propagate `amounts` up the tree, and return the subtree total of each directory that `climb` visits."""
     pending, totals = dict(amounts), {}
     # A chain ends just below a directory of an earlier chain, so the reverse order visits children before their parents.
     for start, chain in reversed([*climb(amounts, parent_of, reach)]):
@@ -71,11 +71,14 @@ def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
 
 
 def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, ChargedNames]]:
-    """Yield (directory, names) for each directory of a hard-linked file whose number is greater than `after`, in order."""
+    """Yield (directory, names) for each directory that holds a link to a hard-linked file.
+
+    The directories come in ascending order of their inode numbers, starting after `after`.
+    """
     for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
         yield keys.number_at(key, 9), codec.decode_names(value)
 
 
 def has_links(inode: Inode) -> bool:
-    """Whether the inode is a file with several names, which has a record per directory in place of `parent`."""
+    """Whether the inode is a file with several names. Such a file has one LINK key per directory instead of `parent`."""
     return inode.nlink > 1 and not inode.is_dir

@@ -1,4 +1,4 @@
-"""Inode flags as in ioctl_iflags(2) and ext4, and the operations that immutable and append-only forbid.
+"""Inode flags as in ioctl_iflags(2) and ext4, and the checks that enforce the immutable and append-only flags.
 
 The kernel of a FUSE mount does not know these flags. So they are checked here for every caller, root included, even if `cred`
 skips the permission checks. As in Linux, a caller without write permission in a directory gets EACCES, but EPERM when the

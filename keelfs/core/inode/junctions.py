@@ -3,8 +3,8 @@
 Rules
  - A junction has the flags JUNCTION and IMMUTABLE. So nothing changes it, not even a client that is too old to know junctions.
  - Its attribute TARGET names the volume. No request can set that attribute, and none lists it. Dumps carry it like any other.
- - The name is all that is known of the other volume: it may be in another Raft group, be missing, or be recreated.
- - keys.JUNCTION lists the junctions of a volume by their targets. So a volume has at most one junction to another.
+ - Only the target volume's name is stored. That volume may be in another Raft group, be missing, or have been recreated.
+ - keys.JUNCTION lists the junctions of a volume by their targets. So a volume has at most one junction to each target.
  - In a snapshot or a clone, a junction is an empty directory.
 """
 
@@ -29,7 +29,7 @@ ROOT: Final = b"system.keel.root"
 #: A virtual attribute that mounts provide: an inode's number at the servers. It differs from st_ino at a junction, and in a
 #: mounted snapshot.
 INODE: Final = b"system.keel.inode"
-#: Every inode of a volume with junctions has this attribute.
+#: A virtual attribute that exists on every inode if the inode's volume has any junctions.
 ANY: Final = b"system.keel.has_junctions"
 
 

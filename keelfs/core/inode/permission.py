@@ -72,7 +72,7 @@ def access_denied(inode: Inode, mask: int, cred: Cred) -> FsError:
 
 
 def require_as_checked(inode: Inode, checked: OwnerCheck) -> None:
-    """Raise EPERM unless the inode still has the owner and the group with which the mount has checked the change."""
+    """Raise EPERM if the inode's owner or group has changed since the mount checked the caller's permission."""
     if checked.uid not in (None, inode.uid) or checked.gid not in (None, inode.gid):
         raise FsError(errno.EPERM, f"another mount has changed the owner or the group of inode {inode.ino}")
 
@@ -114,7 +114,10 @@ def may_set_setgid(gid: int, cred: Cred) -> bool:
 
 
 def others_may_link(mode: int) -> bool:
-    """Whether protected_hardlinks of proc_sys_fs(5) lets all users who may read and write such a file link it."""
+    """Whether users other than the owner may hard-link a file with this mode, given read and write permission.
+
+    This is the rule of protected_hardlinks in proc_sys_fs(5).
+    """
     return stat.S_ISREG(mode) and without_suid(mode) == mode
 
 

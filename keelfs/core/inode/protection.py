@@ -18,7 +18,7 @@ from keelfs.core.inode import acl
 from keelfs.core.inode.acl import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, Acl, AclEntry
 from keelfs.core.inode.permission import EXEC, READ
 
-#: A virtual attribute: the names of the Loss values that removing a directory and creating it again would cause.
+#: A virtual attribute of a directory. It lists what would be lost (see Loss) if the directory were removed and created again.
 ATTRIBUTE: Final = b"keel.protection"
 #: The umask for such a recreated directory, which the gateways use too.
 UMASK: Final = 0o022
@@ -27,7 +27,7 @@ _OTHERS: Final = (OTHER, 0)
 
 
 class Loss(enum.Enum):
-    """A way in which a result differs from its source, and the message for it."""
+    """A way in which a copy or a restored file differs from its source. The value is the message for users."""
 
     OWNER = "the owner of {} is not kept"
     GROUP = "the group of {} is not kept"
@@ -129,7 +129,10 @@ class Permissions(NamedTuple):
         return Permissions(self.uid, self.gid, self.mode & ~0o077) if self.access or self.default else self
 
     def behind(self, barriers: Iterable[Permissions]) -> Permissions:
-        """Return the permissions with every entry cleared that may apply to a user whom one of the barriers denies access."""
+        """Return the permissions, narrowed so that they admit no user whom one of the barriers kept out.
+
+        Every ACL entry that may apply to such a user loses all its permissions.
+        """
         narrowed = self
         for barrier in () if stat.S_ISLNK(self.mode) else barriers:
             if excess := narrowed.admitted_beyond(barrier, 7):
@@ -140,7 +143,10 @@ class Permissions(NamedTuple):
         return narrowed
 
     def copied_by(self, uid: int, barriers: Sequence[Permissions]) -> Permissions:
-        """Like `behind`, but the user who copies becomes the owner if a barrier may keep the owner out."""
+        """Return the permissions of a copy that the user `uid` makes, narrowed as in `behind`.
+
+        If a barrier may have kept the original owner out, `uid` becomes the owner.
+        """
         keeps_owner = stat.S_ISLNK(self.mode) or all(barrier.admits(self.uid) for barrier in barriers)
         return self.owned_by(self.uid if keeps_owner else uid, self.gid).behind(barriers)
 
@@ -160,7 +166,8 @@ class Permissions(NamedTuple):
         rights = _rights(self, bits)
         passes = _rights(barrier, EXEC if stat.S_ISDIR(barrier.mode) else READ)
         passes[USER, barrier.uid] = True
-        # An entry does not apply to users who match a more specific entry.
+        # Collect the tags of the principals that the barrier keeps out. A user or group with its own entry here is skipped,
+        # because the more general entries here do not apply to it.
         barred = {
             principal[0]
             for principal, is_allowed in passes.items()
@@ -186,10 +193,10 @@ CLOSED: Final = Permissions(0, 0, stat.S_IFDIR | 0o700)
 
 
 def lost_barriers(above_source: Iterable[Permissions], above_copy: Sequence[Permissions], uid: int) -> list[Permissions]:
-    """Return the barriers that no longer protect a copy which the user `uid` makes.
+    """Return the barriers that protect the source, but not the copy. `uid` is the user who makes the copy.
 
-    `above_source` and `above_copy` exclude the common ancestors. A barrier above the source is omitted if a directory above the
-    copy is at least as restrictive.
+    `above_source` and `above_copy` describe the ancestors of each, without the common ones. A barrier is omitted if a directory
+    above the copy is at least as restrictive.
     """
     return [
         barrier

@@ -4,9 +4,10 @@
 is for root. `security.` is stored as bytes, which the kernel interprets, and changed by root. `system.` has only ACLs. On an
 ordinary mount the kernel has already checked the caller for `user.`, `trusted.` and `security.`.
 
-An inode stores the number of its attributes and the length of their list (`Inode.xattr_list`), so that the limits can be
-checked, and inodes without attributes removed, without a scan. It also stores the length of all names and values
-(`Inode.attribute_bytes`), which is charged (usage.py). ACLs count in both lengths, but are stored separately (acl_change.py).
+An inode stores the number of its attributes and the length of their name list (`Inode.xattr_list`). So no scan is needed to
+check the limits, or to remove an inode that has no attributes. The inode also stores the total length of all names and values
+(`Inode.attribute_bytes`), which is charged to quotas (usage.py). ACLs count in both lengths, but are stored separately
+(acl_change.py).
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ SYSTEM: Final = b"system."
 CAPABILITY: Final = b"security.capability"
 #: The policy of a directory (lifecycle/rules.py). Requests can read it, but neither set nor list it.
 POLICY: Final = b"system.keel.policy"
-_COUNT_UNIT: Final = 1 << 17  # `Inode.xattr_list` is count * _COUNT_UNIT + the bytes of the name list, which are fewer
+# `Inode.xattr_list` packs two numbers: the count of attributes times _COUNT_UNIT, plus the length of the name list in bytes,
+# which is always below _COUNT_UNIT.
+_COUNT_UNIT: Final = 1 << 17
 
 
 def require_name(name: bytes) -> bytes:
@@ -100,7 +103,10 @@ def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None
 
 
 def require_capacity(before: Inode, after: Inode) -> None:
-    """Raise ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
+    """Raise ENOSPC if the attributes grow beyond the limits of one inode.
+
+    An inode that was loaded from a dump may exceed the limits already.
+    """
     if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
         raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
     if after.xattr_list % _COUNT_UNIT > XATTR_LIST_MAX:
@@ -110,5 +116,5 @@ def require_capacity(before: Inode, after: Inode) -> None:
 
 
 def listed(name: bytes) -> int:
-    """Return what a name adds to `Inode.xattr_list`: its length in the list and, except for ACLs, one to the count."""
+    """Return what one attribute adds to `Inode.xattr_list`. An ACL adds to the list's length, but not to the count."""
     return len(name) + 1 + (0 if name in acl.NAMES else _COUNT_UNIT)

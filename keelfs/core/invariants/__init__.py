@@ -1,8 +1,8 @@
 """The invariants of the state, and their check. docs/internals/invariants.md lists the same in prose, by number.
 
-Tests and `keelfs fsck` use `check`; fsck passes it the state of a live volume at one index. It reads the state in key order,
-and keeps all data that grows with the state in a workspace, so that it can check a state of any size. Each group of rules has
-its own module, which reads its data once and yields each violation with the number of the rule.
+Tests and `keelfs fsck` use `check`; fsck passes in the state of a live volume at one index. The check reads the state in key
+order. It keeps all large intermediate data in scratch storage (workspace.py), so the state may have any size. Each group of
+rules has its own module, which reads its data once and yields each violation with the number of the rule.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _damage(state: State) -> Iterator[Violation]:
     return (Violation(1, f"{key!r}: {reason}") for key, reason in state.damage.items())
 
 
-#: No group depends on an earlier one, so a check that resumes skips those that have finished.
+#: The groups of rules are independent of each other, so a resumed check can skip the groups that have finished.
 GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     _damage,
     namespace.check,

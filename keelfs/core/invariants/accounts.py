@@ -56,7 +56,9 @@ def subtree_sums(state: State) -> SubtreeSums:
     for record, _ in groupby(linked):  # the bytes of a file with several names in a directory count once
         parent_row, row = divmod(record, 1 << 64)
         sums.bytes[parent_row] += expected_charge(state, row, table.number[parent_row])
-    pending = column("I", rows)  # a sum is final at 0: one count per subdirectory, and one for the directory's own visit
+    # For each directory, count what its sum still waits for: each of its subdirectories, and its own turn in the second loop.
+    # The sum is complete when the count reaches 0.
+    pending = column("I", rows)
     for row in table.rows_of(DIRECTORY):
         pending[row] += 1
         if (parent := table.find(account_parent(state, row))) != NOWHERE:
@@ -141,7 +143,7 @@ def _links(state: State) -> Iterator[Violation]:
 
 
 def low_heights(state: State) -> Iterator[int]:
-    """Yield the directories whose height is not greater than that of a subdirectory."""
+    """Yield each directory whose recorded height is too low, because it does not exceed a subdirectory's height."""
     for _, value in state.pairs(keys.TREE):
         account = codec.decode_account(value)
         parent_value = state.get(keys.tree(account.parent))

@@ -1,7 +1,7 @@
 """Checks file contents: I10 to I13, and I15 for slice numbers.
 
-Chunks are read once, in the order of their files. The slices that they hold are sorted by number (20 bytes each), so that
-owners, inline data and the delete queue can be compared in a single pass.
+Chunks are read once, in the order of their files. Their references to slices (20 bytes each) are then sorted by slice number,
+so that one pass can compare them with the reference counts, the inline data and the delete queue.
 """
 
 from __future__ import annotations
@@ -77,9 +77,9 @@ def _chunks(state: State, references: Sorted, part: InodeRange) -> Iterator[Viol
 
 
 def _only_slice(value: bytes, end_max: int) -> int:
-    """Return the slice reference, without the inode, of a chunk that has exactly one valid data extent, and otherwise 0.
+    """Return the packed slice reference of a chunk that consists of one valid data extent, or 0 for any other chunk.
 
-    This is a fast path, since most chunks have that form.
+    The caller adds the inode number. This is a fast path, since most chunks have that form.
     """
     if len(value) != _ONE_EXTENT.size:
         return 0
@@ -97,7 +97,10 @@ def _within(ino: int, index: int, chunk: list[Extent], size: int) -> Iterator[Vi
 
 
 def fits(extent: Extent, end_max: int) -> bool:
-    """Whether an extent is within its slice and chunk and, if it has bytes, within the file, which ends at `end_max`."""
+    """Whether an extent stays within its slice, its chunk and its file.
+
+    `end_max` is the end of the file, relative to the chunk. An extent of ZEROS may lie beyond it.
+    """
     end = extent.pos + extent.length
     if extent.slice == ZEROS:
         is_run = not extent.off or extent.length == CHUNK_BYTES
@@ -106,7 +109,7 @@ def fits(extent: Extent, end_max: int) -> bool:
 
 
 def _add_references(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:
-    """Record that a chunk owns its slices, each once."""
+    """Call `add` with one reference for each distinct slice of a chunk, and report slices whose extents disagree."""
     kinds: dict[int, int] = {}
     for extent in chunk:
         kind = extent.size | _INLINE if extent.inline else extent.size
@@ -117,7 +120,10 @@ def _add_references(add: Callable[[int], None], ino: int, index: int, chunk: lis
 
 
 def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
-    """Yield each slice's first record, how many chunks own it, and whether they all agree on the same size and kind."""
+    """Group sorted references by slice.
+
+    Yields the slice's first reference, the number of its references, and whether they all have the same size and inline flag.
+    """
     first = next(records, None)
     if first is None:
         return
@@ -160,7 +166,7 @@ def _slices(state: State, references: Sorted, numbers: range) -> Iterator[Violat
 
 
 def _strays(state: State, cursors: list[_Cursor], stop: int) -> Iterator[Violation]:
-    """Advance the cursors to `stop`, and report the stray keys on the way. No chunk refers to their slices."""
+    """Advance the cursors to the slice `stop`, and report the keys on the way, whose slices no chunk refers to."""
     further, queued, inline, digests, classes = cursors
     for stray, _ in further.before(stop):
         yield Violation(12, f"slice {stray} has an owner count, but no chunk refers to it")
@@ -176,7 +182,7 @@ def _strays(state: State, cursors: list[_Cursor], stop: int) -> Iterator[Violati
 
 
 def _counters(state: State, references: Sorted) -> Iterator[Violation]:
-    """Check the counters against the highest slice number that this cluster assigned, and the highest origin."""
+    """Check that the slice counter and the origin counter (model.ORIGIN_SHIFT) are above all values in use."""
     highest_local, highest = (references.last_below(stop << 96) >> 96 for stop in (1 << ORIGIN_SHIFT, ALL.stop))
     for key, _ in state.pairs(keys.DELETE_QUEUE):
         number = keys.number_at(key)

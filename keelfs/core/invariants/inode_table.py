@@ -74,7 +74,9 @@ class InodeTable:
 
     def find(self, ino: int) -> int:
         """Return the row of an inode, or NOWHERE if it does not exist."""
-        row = ino - self._row_offset  # successive lookups usually have no gap in the numbers between them
+        # Try the offset from the last search first. It is usually still right, because successive lookups tend to fall into one
+        # range of consecutive inode numbers.
+        row = ino - self._row_offset
         if 0 <= row < self._rows and self.number[row] == ino:
             return row
         row = bisect_left(self.number, ino)

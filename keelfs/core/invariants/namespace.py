@@ -1,8 +1,8 @@
 """Checks names, directories and link counts: I2 to I9.
 
 The entries are read once, in the order of their directories. The names of each inode are counted, and at the end the counts are
-compared with the inodes. Ranges of directories are processed in parallel. Each range counts only the names of inodes whose
-`parent` is in it, so no two ranges write the same cell. All other names are sorted, and counted afterwards.
+compared with the inodes. Ranges of directories are processed in parallel. A name is counted at once only if it is in its
+inode's `parent`, so that no two ranges update the same counter. All other names are collected, sorted, and counted afterwards.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ def _entries(state: State, names: _Names, directories: range) -> Iterator[Violat
 
 
 def _listings(state: State) -> Iterator[Violation]:
-    """Report listing keys without an entry. Every entry was found in the listing, so equal counts mean that there are none."""
+    """Report LISTING keys that have no matching DENTRY key.
+
+    `_entries` has checked that every DENTRY key has a LISTING key, so the scan is skipped if their counts are equal.
+    """
     if state.count[keys.LISTING] == state.count[keys.DENTRY]:
         return
     for key, value in state.pairs(keys.LISTING):

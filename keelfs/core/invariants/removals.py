@@ -67,7 +67,10 @@ def differences(state: State) -> Differences:
 
 
 class _Queues:
-    """Compares the queues with the records. A trash may have millions of files, so only errors are kept in memory."""
+    """Compares the trash's eviction queues with the removal records.
+
+    A trash may have millions of files, so only the errors are kept in memory.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -75,7 +78,7 @@ class _Queues:
         self.missing: dict[bytes, bytes] = {}
 
     def accept(self, ino: int, removal: budgets.Removal) -> bool:
-        """Check the record's queue entries. Return False if another record has the same position."""
+        """Check the queue entries of a removal record. Return False if another record has the same queue position."""
         queue_keys, value = _queue_keys(removal), codec.encode_counter(ino)
         if queue_keys and self._is_expected(queue_keys[0]):
             return False

@@ -1,6 +1,7 @@
-"""Checks snapshots: I49 for the catalog, which is derived from the records and saved versions, and I50 for the histories.
+"""Checks snapshots: I49 for their catalog, and I50 for the histories of inodes (snapshots/history.py).
 
-A snapshot's keys are deleted one by one, so a saved version of a deleted snapshot may have outlived its history.
+The catalog is recomputed from the snapshots' records and the saved versions of keys. A snapshot's keys are deleted one by one,
+so a deleted snapshot may still have a saved version of an inode whose history is already gone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sorts records with little memory, for rules that need another order than that of the keys.
+"""An external merge sort, for checks that need their data in a different order than the keys of the state.
 
 A record is one large number whose highest bits are the sort key. Records are stored as bytes, a few dozen each, in runs that
 are sorted separately and merged when they are read.
@@ -73,7 +73,8 @@ class Sorted:
         def record(offset: int) -> int:
             return int.from_bytes(run[offset : offset + self._width])
 
-        # Most runs are out of range, and bisecting them would read more of their pages.
+        # Most runs lie entirely outside the range. Checking their ends first avoids a bisection, which would read more of their
+        # pages.
         if record(offsets[-1]) < first or record(0) >= stop:
             return range(0)
         return offsets[bisect_left(offsets, first, key=record) : bisect_left(offsets, stop, key=record)]

@@ -1,4 +1,4 @@
-"""A consistent view of all metadata for the rules: streams in key order, and data that several rules look up.
+"""The view of the metadata that the invariant rules check: scans in key order, and lookup tables that they share.
 
 One pass at the start decodes everything. Values that cannot be decoded are `damage` (I1), and the rules do not see them. The
 inodes are held in columns in the workspace, and the small tables (volumes, sessions, orphans) in memory. Rules read everything
@@ -25,7 +25,7 @@ _P = TypeVar("_P")
 
 #: Every number that can follow the prefix of a key.
 ALL: Final = range(1 << 64)
-#: Keys that start with 0 are the store's own.
+#: All possible first bytes of a key, except 0, which the store reserves for its own keys.
 _PREFIXES: Final = [bytes([number]) for number in range(1, 256)]
 #: A suffix that sorts after the remainder of any key.
 _END: Final = b"\xff" * 300
@@ -52,7 +52,7 @@ class InodeRange(NamedTuple):
 
 
 def ranges(splits: Iterable[int]) -> list[range]:
-    """Split ALL into ranges, before each of these numbers."""
+    """Split ALL into consecutive ranges. Each number in `splits` starts a new range."""
     return list(starmap(range, pairwise(sorted({ALL.start, *splits, ALL.stop}))))
 
 
@@ -115,7 +115,7 @@ class State:
         return ranges(self._splits.get(prefix, ()))
 
     def check(self, title: str, rule: Callable[[_P], Iterable[Violation]], parts: Sequence[_P]) -> Iterator[Violation]:
-        """Apply a rule to each part, under the conditions of Workspace.map."""
+        """Apply a rule to each part, possibly in parallel. Workspace.map lists the side effects that the rule may have."""
         return starmap(Violation, self.workspace.map(title, lambda part: (violation[:] for violation in rule(part)), parts))
 
     def run(self, title: str, work: Callable[[_P], object], parts: Sequence[_P]) -> None:
@@ -132,7 +132,7 @@ class State:
             yield codec.decode_inode(keys.number_at(key), value)
 
     def all_chunks(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the key and extents of every owner of slices: the live chunks, then those that snapshots keep."""
+        """Yield the key and extents of every chunk: first the live chunks, then the chunks that snapshots keep."""
         yield from self.pairs(keys.CHUNK)
         yield from self.saved_chunks()
 

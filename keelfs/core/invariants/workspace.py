@@ -18,7 +18,7 @@ _T = TypeVar("_T")
 
 
 class Runs(Protocol):
-    """A list of byte strings."""
+    """Storage for the sorted runs of an external merge sort (sorting.py). Each run is a byte string."""
 
     def append(self, run: memoryview, /) -> None: ...
 

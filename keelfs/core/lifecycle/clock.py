@@ -1,11 +1,11 @@
 """Decides which file timestamps are certainly old, even if the leaders' clocks have jumped (docs/concepts/clocks.md).
 
-Files are stamped with the time of day, which can be wrong. So each volume records how far the time of day of its entries was
-ahead of the steady time, which cannot jump. A timestamp is certainly 30 days old if it is below every time of day that the
-volume has seen in the last 30 days of steady time.
+File timestamps come from the time of day, which can be wrong, whereas the steady time cannot jump. So each volume records the
+offset between the two clocks. A change of that offset is called a *step*. A timestamp is certainly 30 days old if it is below
+every time of day that the volume has seen in the last 30 days of steady time.
 
-A jump forward, or downtime, therefore makes no file older. After a step back, files expire later: by up to the size of the
-step, or by their full period if that is shorter.
+A step forward, or downtime, therefore makes no file older. A step back delays the expiry of files by up to the size of the
+step, but never by more than the age that their rule requires.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Smaller steps are recorded only when they have added up to this.
+#: A change of the offset is recorded only once it has accumulated to at least this much.
 STEP_MIN_NS: Final = 10**9
 STEPS_MAX: Final = 32
 _STEP: Final = struct.Struct(">qq")

@@ -2,13 +2,13 @@
 
 Rules
  - A policy covers the tree below its directory, except subdirectories that have their own.
- - If several rules are due, a removal wins. Of several moves, the last one in the policy wins.
- - A rule with keep=N applies to whole units (units.py). It does not search for more units inside them, where shards may have
-   similar names. It is due for units that are superseded (series.py) and old enough. A removal is then due for the unit, and a
-   move for each of its files.
- - Such a rule *keeps* the units that are not superseded: no rule with the same action touches them. It also keeps units that a
-   symbolic link refers to from their directory, from its parent, or from another unit.
- - If such a rule is a removal, no other rule removes a part of one of its units.
+ - If several rules are due, a removal wins. Of several moves to a storage class, the last one in the policy wins.
+ - A rule with keep=N applies to whole units (units.py). It does not search inside a unit for more units, because a checkpoint's
+   shards may have similar names. The rule is due for units that are superseded (series.py) and old enough. A removal then
+   applies to the unit as a whole, and a move to each of the unit's files.
+ - A rule with keep=N *keeps* the units that are not superseded: no rule with the same action touches them. A unit is also kept
+   if a symbolic link points to it, and that link is in the unit's directory, in the directory above, or in another unit.
+ - If a rule with keep=N is a removal, no other rule may remove a part of a unit that it matches.
  - Directories, sockets, FIFOs and devices are removed only as part of a unit. The kernel uses the last three without sending a
    request, so their age means nothing.
 
@@ -42,7 +42,8 @@ class DueEntry(NamedTuple):
 
     entry: WalkedEntry
     rule: PolicyRule
-    superseded_by: tuple[tuple[WalkedEntry, ...], ...] = ()  # for each rule with keep=N; many entries share the inner tuples
+    # For each rule with keep=N, the newer entries that supersede this one. Many DueEntry objects share the inner tuples.
+    superseded_by: tuple[tuple[WalkedEntry, ...], ...] = ()
     outranked: tuple[PolicyRule, ...] = ()  # the other rules that are due
     unit: Unit | None = None  # for a rule with keep=N: the unit to remove, or the unit of the file to move
 
@@ -68,9 +69,9 @@ class _Level:
 
     entries: Iterator[WalkedEntry]
     verdicts: dict[int, _Verdict]  # the verdicts on the directory itself
-    # Its superseded units by name, for the rules that have not matched yet.
+    # The superseded units in this directory, by name. Rules that matched this directory or an ancestor as a unit are left out.
     superseded: dict[int, dict[bytes, Superseded]]
-    # The path components in the targets of its symlinks, and each adjacent pair of them as "a/b".
+    # The path components in the targets of this directory's symlinks, and each adjacent pair of components as "a/b".
     linked: set[bytes] = field(default_factory=set)
 
 
@@ -192,7 +193,11 @@ class _RuleEvaluator:
         return selected
 
     def _note_link(self, inode: Inode, own_name: bytes, linked: set[bytes]) -> None:
-        """If `inode` is a symlink, add the names in its target to `linked`, except `own_name`, the entry that contains it."""
+        """If `inode` is a symlink, add the path components of its target to `linked`.
+
+        `own_name` is the entry that contains the symlink. That name is left out, so that a link inside a unit does not protect
+        the unit itself.
+        """
         if inode.is_symlink and len(linked) <= series.NAMES_MAX:
             names = units.names_in_link(self._txn, inode.ino)
             linked.update(set(names) - {own_name}, map(b"/".join, pairwise(names)))
@@ -206,7 +211,7 @@ class _RuleEvaluator:
         }
 
     def due_for(self, entry: WalkedEntry, verdicts: dict[int, _Verdict]) -> DueEntry | None:
-        """Return the entry with the due rule that takes precedence, or None if no rule is due."""
+        """Return a DueEntry with the highest-priority rule that is due for `entry`, or None if no rule is due."""
         winners = [
             index
             for index in self._order

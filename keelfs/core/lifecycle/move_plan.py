@@ -1,8 +1,9 @@
 """Chooses the slices that a pass moves to another storage class (docs/concepts/storage-classes.md).
 
-The state counts the owners of a slice, but does not list them. So the plan adds up the owners that it finds in due files, and a
-slice moves only if they account for all its owners. Each name of a file contributes an equal share of the file's chunks, and
-each chunk contributes its saved versions. Any other owner, such as a file in the trash, keeps the slice where it is.
+The *owners* of a slice are the chunks that refer to it. The state counts them, but does not list them. So the plan counts the
+owners that it finds in due files, and a slice moves only if the two counts are equal. A chunk of a hard-linked file counts only
+if all names of the file are due. The versions of a due chunk that snapshots have saved count too. Any other owner, such as a
+file in the trash, keeps the slice in its present class.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from keelfs.core.txn import ReadTxn
 
 #: A move must pay for itself within this time.
 PAYBACK_DAYS: Final = 365
-#: A recalled slice is not moved again until the age in its rule has passed, and at least this many days.
+#: A slice that was recalled from an archive class is not moved again for this many days, or for the age that the rule requires
+#: if that is longer.
 RECALLED_DAYS: Final = 7
 #: A slice with more owners is not moved, because all its owners are checked in one step.
 OWNERS_MAX: Final = 4096
@@ -82,7 +84,7 @@ class MoveTally:
 
 
 class DueFile(NamedTuple):
-    """One name of a file that is due for `target`."""
+    """One name of a file whose data is due to move to the storage class `target`."""
 
     due: DueEntry
     policy: DirectoryPolicy
@@ -118,7 +120,7 @@ class PlannedMove:
 
     @property
     def target(self) -> PricedClass:
-        """The warmest class for which one of its files is due."""
+        """The class to move the slice to. If its files are due for different classes, the warmest class wins."""
         targets = (chunk.file.target for chunk in self.chunks.values())
         return max(targets, key=lambda target: (not target.is_archive, target.price))
 
@@ -130,8 +132,9 @@ class PlannedMove:
 class MovePlan:
     """The plan of one pass over a volume. Its generators yield where the caller may pause, and raise CorruptState.
 
-    It holds at most `chunks_max` chunks. Beyond that it keeps a sample of the slices, which `seed` chooses. A plan that simply
-    stopped when it was full would find the same slices in each pass, even if none of them can move."""
+    The plan holds at most `chunks_max` chunks. If more are due, it keeps a sample of the slices, which `seed` chooses. Simply
+    stopping at the limit would select the same slices in every pass, even if none of them can move.
+    """
 
     def __init__(self, txn: ReadTxn, volume: Volume, cutoffs: Cutoffs, chunks_max: int, seed: int) -> None:
         self.volume: Final = volume
@@ -149,7 +152,7 @@ class MovePlan:
     def adding(
         self, findings: Iterable[DueEntry | None], policy: DirectoryPolicy, tally: MoveTally
     ) -> Iterator[DueEntry | None]:
-        """Yield the results of `due` unchanged, and add the files that are due for a move to the plan."""
+        """Pass `findings` through unchanged, and add each file that is due for a move to the plan."""
         for finding in findings:
             if finding is not None and not finding.rule.removes:
                 yield from self._add_file(finding, policy, tally)
@@ -213,7 +216,7 @@ class MovePlan:
                 tally.left_bytes[reason] += chunk.length
 
     def note_stuck(self, failure: str) -> None:
-        """Record why earlier class changes are stuck, in the tallies of the policies whose data waits for them."""
+        """Record why earlier class changes are stuck. The reason goes into each tally that has data waiting for them."""
         for tally in self._tallies:
             if tally.left_bytes[NotMoved.CHANGING]:
                 tally.failure = tally.failure or failure
@@ -242,8 +245,8 @@ class MovePlan:
         present, target = self.current_class(move.slice), move.target
         record = slice_classes.find(self._txn, move.slice)
         since_ns = record.since_ns if record else 0
-        # A record with the default class marks a recall. The mover also writes one if the store shows that a move is useless,
-        # so that later passes rarely retry it.
+        # A record that names the default class means that the slice was recalled. The leader also writes such a record when it
+        # learns from the store that a move is useless, so that later passes rarely retry the move.
         recalled_ns = since_ns if record and not record.name else 0
         reasons = {
             NotMoved.NO_CLASS: target.name not in self.classes.known,
@@ -281,7 +284,7 @@ class MovePlan:
 
 
 def _written_ns(move: PlannedMove) -> int:
-    """Estimate when a slice without a record was written."""
+    """Estimate when a slice was written from the ctimes of its files, for use when it has no class record."""
     return min(chunk.file.entry.inode.ctime_ns for chunk in move.chunks.values())
 
 

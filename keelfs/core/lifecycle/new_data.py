@@ -1,7 +1,7 @@
 """The storage class of new data, which the `write=` rule of the nearest policy names.
 
 The volume's setting `write_classes` lists every class that such a rule has ever named. Clients ask for the class of a directory
-only if that list is not empty, and the servers sign uploads into no other class.
+only if that list is not empty. The servers presign an upload into a non-default class only if the class is on the list.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from keelfs.core.model import Inode
 from keelfs.core.settings import parse_object, write_classes_in
 from keelfs.core.txn import ReadTxn
 
-#: The virtual attribute of a directory whose value is `class_below`.
+#: A virtual attribute of each directory. Its value is the result of `class_below`.
 ATTRIBUTE: Final = b"system.keel.write_class"
 
 

@@ -1,4 +1,7 @@
-"""Finds the directories that have policies. keys.POLICY lists exactly those with the attribute (invariant I61)."""
+"""Finds the directories that have policies.
+
+keys.POLICY lists exactly the directories that have the extended attribute xattrs.POLICY (invariant I61).
+"""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ def of(txn: ReadTxn, directory: Inode) -> DirectoryPolicy | None:
         raise CorruptState(f"the policy of directory {directory.ino} cannot be read: {error}") from error
 
 
-@lru_cache(64)  # a pass checks the policy again for each file
+@lru_cache(64)  # cached, because a pass rechecks the policy for each file
 def parse(text: str) -> DirectoryPolicy:
     """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), with a message that suggests a fix."""
     clauses = [clause.split() for clause in text.split(";") if clause.strip()]

@@ -1,14 +1,15 @@
 """Finds the units of one directory that a rule with keep=N no longer keeps.
 
 Rules
- - A *series* is the units of one owner whose names differ only in their *step*, a number. Each series keeps N. So neither a
-   neighboring user, another job nor `ckpt-9.tmp` displaces a checkpoint.
- - Units with the same step may be parts of one checkpoint. The rule refuses them.
- - A unit is *superseded* if N others are newer in each of three orderings: by their latest ctime, by their latest mtime, and by
-   the log order of the writes to their largest files. No single ordering is reliable. A chmod or a restore distorts the first.
-   A wrong clock, or a note added to an old checkpoint, distorts the first two. `cp -a` distorts the first and the third.
- - Only units with data, and with at least as many parts, count as newer, because a job that crashes while saving leaves fewer
-   parts. One of the newer units must have stopped changing.
+ - A *series* consists of one user's units whose names differ only in a number, the *step*. The rule keeps N units of each
+   series. So a checkpoint is never displaced by another user's, by another job's, or by `ckpt-9.tmp`.
+ - Units with the same step may be parts of one checkpoint, so the rule reports them and leaves them alone.
+ - A unit is *superseded* if N others are newer in each of three orderings: by latest ctime, by latest mtime, and by the log
+   order of the writes to each unit's largest file. No single ordering is reliable. A chmod or a restore distorts the ctimes. A
+   wrong clock, or a note added to an old checkpoint, distorts the ctimes and mtimes. `cp -a` distorts the ctimes and the log
+   order.
+ - A unit counts as newer only if it has data, and at least as many parts (units.py) as the older unit, because a job that
+   crashes while saving leaves fewer parts. At least one of the newer units must have stopped changing.
  - The unit with the highest step is always kept, because jobs resume from it, and `cp -r` distorts all three orderings.
 """
 
@@ -36,9 +37,9 @@ _NAMED_STEP: Final = re.compile(rb"(?:step|iter|iteration)[=_-]?(\d+)", re.IGNOR
 _DATE: Final = rb"20\d\d-?(?:0[1-9]|1[0-2])-?[0-3]\d(?:[T_-](?:\d{6}|\d\d(?:[-:]\d\d){1,2}))?(?!\d)"
 #: Matches a number or a date. The numbers of shards and jobs match without being captured, since they are not steps.
 _NUMBER: Final = re.compile(rb"(?:rank|shard|part|job|seed|fold)[=_-]?\d+|\d+-of-\d+|(%b|\d+)" % _DATE, re.IGNORECASE)
-#: Numbers that change with the step.
+#: Matches numbers that change along with the step, such as the loss. They are ignored when names are grouped into series.
 _PROGRESS: Final = re.compile(rb"(epoch|loss|acc|accuracy|samples)[=_-]?\d+(?:\.\d+)?", re.IGNORECASE)
-#: Marks another copy of a checkpoint, as opposed to a part of it.
+#: Matches the words that mark a name as another copy of a checkpoint, as opposed to a part of it.
 _COPY: Final = re.compile(rb"(?<![a-z])(?:best|last|latest|final|tmp|temp|partial|incomplete)(?![a-z])", re.IGNORECASE)
 
 
@@ -57,7 +58,7 @@ class Refusal(enum.StrEnum):
 
 
 class KeepReason(enum.StrEnum):
-    """Why a rule keeps a unit beyond its N. Commands print these values."""
+    """Why a rule with keep=N keeps a unit in addition to the N newest. Commands print these values."""
 
     CHANGED = "changed too recently"
     READ = "read too recently (a read counts until midnight UTC; with unmodified= alone, reads do not count)"

@@ -3,10 +3,10 @@
 Rules
  - A slice without a record is in the store's default class, which is called "" here. A recall records "" explicitly.
  - A record lasts as long as the objects: until its slice leaves the delete queue.
- - Only the store knows the class for certain. A restored state, for example, lacks the later moves. So records serve reports
-   and save requests, but no read and no recall relies on them.
- - Copies in another store start in its default class. So the setting `stores_left` counts the stores that a volume has left,
-   and a record from an earlier store means nothing.
+ - Only the store knows the class for certain. For example, a state that was restored from a backup lacks later changes of
+   class. So the records are used for reports and to avoid requests, but neither reads nor recalls from an archive rely on them.
+ - Objects that are copied to another store start in that store's default class. So the setting `stores_left` counts how often
+   the volume has switched stores, and a record with an older count is ignored.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def find(txn: ReadTxn, slice_id: int) -> SliceClass | None:
 
 
 def is_archived(txn: ReadTxn, slice_id: int) -> bool:
-    """Whether a slice is in an archive class by its record, or on its way there. Raises CorruptState."""
+    """Whether the state shows a slice as being in an archive class, or as moving into one. Raises CorruptState."""
     if (slice_class := find(txn, slice_id)) is None:
         return False
     change = change_of(txn, slice_class.volume, slice_id)

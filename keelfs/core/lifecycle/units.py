@@ -16,8 +16,8 @@ from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
-#: The limits of a unit. The leader keeps a unit's inode numbers in memory while removing it, and checks the budgets of its
-#: owners in one step.
+#: Limits on the size of a unit. The leader keeps all inode numbers of a unit in memory while removing it, and checks the trash
+#: budgets of all (uid, gid) pairs in the unit in one step.
 ENTRIES_MAX: Final = 250_000
 OWNERS_MAX: Final = 1000
 
@@ -28,8 +28,8 @@ class Unit:
     def __init__(self, top: WalkedEntry) -> None:
         self.top: Final = top
         self.entries = self.size = 0
-        #: The number of non-empty files in the first two levels. Deeper down, the number varies even among complete
-        #: checkpoints.
+        #: The number of non-empty files in the unit's top two levels. Deeper files are not counted, because their number varies
+        #: even among complete checkpoints.
         self.parts = 0
         self.ctime_ns, self.mtime_ns, self.read_ns = top.inode.ctime_ns, top.inode.mtime_ns, 0  # the latest in the unit
         self.largest = (0, 0, 0)  # the size, data version and mtime of its largest file
@@ -77,7 +77,10 @@ class Unit:
         return max(self.ctime_ns, self.top.directory.moved_ns)
 
     def is_old(self, selection: FileSelection, cutoffs: Cutoffs, *, counts_reads: bool = True) -> bool:
-        """Whether everything in the unit is as old as `selection` requires. unmodified=0s holds even with a wrong clock."""
+        """Whether everything in the unit is as old as `selection` requires.
+
+        The condition unmodified=0s is always met, even if a wrong clock has put a timestamp in the future.
+        """
         used_ns = max(self.modified_ns, self.read_ns) if counts_reads else self.modified_ns
         ages = (selection.unmodified_ns or None, self.modified_ns), (selection.unused_ns, used_ns)
         return all(age_ns is None or stamp_ns < cutoffs.before(age_ns) for age_ns, stamp_ns in ages)
@@ -86,8 +89,8 @@ class Unit:
 def belongs_to(entry: WalkedEntry, uid: int) -> bool:
     """Whether this user is root, or owns the entry or its directory.
 
-    Users can make their own directories superseded at will. Without this check, they could have a policy remove other users'
-    files further down.
+    A user can make a policy remove any of the user's own units, simply by creating newer ones. Without this check, that would
+    also remove other users' files deeper inside the unit.
     """
     return uid in (0, entry.inode.uid, entry.directory.inode.uid)
 

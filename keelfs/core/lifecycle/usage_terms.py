@@ -1,4 +1,4 @@
-"""The terms in which servers, commands and the dashboard report usage."""
+"""The categories in which servers, commands and the dashboard report usage."""
 
 from __future__ import annotations
 

@@ -29,7 +29,10 @@ class UseMap:
         return day and (day + 1) * DAY_NS
 
     def unrecorded(self, inodes: Iterable[int], wall_ns: int) -> tuple[Ino, ...]:
-        """Return the live inode numbers of the files in `inodes` for which a read at `wall_ns` would change the map."""
+        """Return the files among `inodes` whose recorded day of last read is not the day of `wall_ns`.
+
+        An inode in a snapshot is replaced by the number of its live inode.
+        """
         today, live = day_at(wall_ns), sorted({split(ino)[1] for ino in inodes})
         return tuple([Ino(ino) for ino in live if self.day(ino) != today and self._is_file(ino)])
 

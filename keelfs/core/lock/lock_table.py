@@ -21,7 +21,8 @@ STEP_WORK: Final = 2048
 _SET_WORK: Final = 8
 #: The search for a deadlock ends after it has read this many locks and waiting requests.
 _SEARCH_MAX: Final = 8192
-#: If a session locks at most this many files, deadlock detection checks them first, which may make the search unnecessary.
+#: If a session locks at most this many files, deadlock detection first checks whether the requester holds any lock in them. If
+#: not, the search for a cycle is skipped.
 _FILES_FEW: Final = 8
 
 

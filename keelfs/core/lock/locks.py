@@ -74,7 +74,7 @@ class Lock(NamedTuple):
 
 
 class Waiter(NamedTuple):
-    """A waiting lock request, with the seq under which it will be granted."""
+    """A waiting lock request. `seq` is that of its SetLock operation, and identifies the request when it is granted."""
 
     seq: int
     lock: Lock
@@ -133,7 +133,7 @@ class LockSet(NamedTuple):
         return LockSet(held, tuple([waiter for index, waiter in enumerate(self.waiters) if pending >> index & 1])), granted
 
     def downgrade_work(self) -> int:
-        """Return how many lock checks the waiting downgrades may cause in `granted`.
+        """Estimate the extra work, in lock checks, that `granted` may need for the waiting downgrades.
 
         A downgrade turns its owner's write lock into a read lock. After each one, all locks must be checked again.
         """
@@ -399,7 +399,9 @@ class StoredLocks:
                     return granted + self.rebuild()
             covers = holder.first <= first and last <= holder.last and (holder.type == F_WRLCK or only_writers_waited)
             if covers and not self.waiters.has(*holder.full_owner):
-                break  # the holder blocks every request that was waiting for the released locks
+                # This lock now blocks every remaining request that was waiting for the released range, so none of them can be
+                # granted.
+                break
         return granted
 
     def rebuild(self, change: Callable[[LockSet], LockSet] = lambda locks: locks) -> list[Waiter]:

@@ -3,9 +3,9 @@
 Result: first (the volume's number), count (the batches already loaded, if an interrupted load is resumed). EEXIST if another
 volume has the name.
 
-Inode numbers are reserved for all nodes at once, so that a node's number follows from its position in the dump. Slices keep the
-lower bits of their numbers, and the upper bits become an origin that is unique to this load. So no two volumes share a slice,
-and the number still identifies the object (docs/operations/dumps.md).
+Inode numbers are reserved at once for all inodes in the dump (its *nodes*), so that each number follows from the node's
+position in the dump. Slices keep the lower bits of their numbers. The upper bits, called the *origin*, get a value that is
+unique to this load. So no two volumes share a slice, and the number still identifies the object (docs/operations/dumps.md).
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ def apply(txn: WriteTxn, ctx: Context, op: BeginLoad) -> Result:
     settings = parse_object(op.settings_json) | {"origins": origins}
     text = json.dumps(settings, sort_keys=True, separators=(",", ":"))
     parse_settings(text)
-    # The trash comes with the dump or from finish_load: an inode created here would take the number of a node.
+    # Create the volume without a trash, because `.trash` would take an inode number that is reserved for a node. The trash
+    # comes with the dump, or finish_load creates it.
     without_trash = json.dumps(settings | {"trash_days": 0})
     creation = create_volume.apply(txn, ctx, CreateVolume(op.name, without_trash, 0, 0, 0o755), op.nodes_max)
     if creation.inode is None:

@@ -1,8 +1,8 @@
 """change_classes: record the start or end of changes of storage class. Result: count (the changes that were started).
 
-A change starts only if its chunk still refers to the slice, so no record outlives its objects. A recall supersedes a move that
-is in progress, but a move never supersedes another change. Ending a change that was superseded, or whose slice was deleted,
-does nothing.
+A change starts only if the given chunk still refers to the slice, so that no record outlives the slice's objects. A recall from
+an archive class replaces any change that is in progress. A move to another class never does, and is skipped instead. Ending a
+change that was replaced, or whose slice was deleted, does nothing.
 """
 
 from __future__ import annotations

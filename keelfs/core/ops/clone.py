@@ -1,8 +1,8 @@
 """clone: link a completed copy into a directory. Result: inode (the copy's root), parent, first (the cookie), count (inodes).
 
-grow_clone made the copy for the same session and seq, from the state at one index. It was invisible until now and appears as a
-whole. If the operation is refused, the copy stays without a name and is dropped. EDQUOT if it exceeds the directories' limits,
-ENAMETOOLONG if it would be too deep, EINVAL if it would be inside itself.
+grow_clone has built the copy for the same session and seq, from the state at one index. The copy was invisible until now, and
+appears as a whole. If this operation is refused, the copy stays without a name and is dropped. The errors are EDQUOT if the
+copy exceeds a directory's quota, ENAMETOOLONG if it would be too deep, and EINVAL if it would be inside itself.
 """
 
 from __future__ import annotations

@@ -5,14 +5,14 @@ number that is not, or that was committed elsewhere). One slice may supply sever
 an object. Slice 0 makes a hole, which extends the file if it ends beyond the file's size. Orphans accept writes, since a client
 has them open. Immutable files do not (EPERM), even through descriptors opened earlier.
 
-With `append`, the first slice begins at the end of the file. The client positions it at the size that it knows. If other
-clients have changed the size since, all slices move by the difference. A slice that then crosses a chunk boundary belongs to
-both chunks. Inline slices that have moved, or lie beyond INLINE_REACH, may fill a chunk up to INLINE_CHUNK_MAX inline bytes.
-Beyond that, the result is EOPNOTSUPP, and the client must write them to objects.
+With `append`, the first slice begins at the end of the file. The client positions it at the file size that the client knows. If
+other clients have changed the size since, all slices are shifted by the difference. A slice that then crosses a chunk boundary
+belongs to both chunks. If inline slices were shifted, or lie far into the file (INLINE_REACH), their chunk may hold only
+INLINE_CHUNK_MAX inline bytes. Beyond that, the result is EOPNOTSUPP, and the client must write the data to objects.
 
 A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. Later commits set
-`joins`, and their chunk becomes an additional owner. EINVAL unless the pack has an owner, and the range comes after all ranges
-committed so far.
+`joins`, and add their chunk to the pack's *owners*, which are the chunks that refer to it. Such a commit fails with EINVAL
+unless the pack still has an owner, and the new range comes after all ranges committed so far.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
 inline data, unless it is encrypted). No commit may leave more than SPILL_CHUNK_MAX inline bytes in a chunk (EOPNOTSUPP).
@@ -95,12 +95,15 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
     old_chunks = _chunks(txn, inode, slices)
     layout = _lay_out(old_chunks, inode.size, slices)
-    if layout.inline and inode.allocated:  # a first commit is within both limits
+    # A file without data needs no check, because one commit alone cannot exceed either limit on a chunk's inline bytes.
+    if layout.inline and inode.allocated:
         end = max([new_slice.chunk * CHUNK_BYTES + new_slice.pos + new_slice.length for new_slice in slices if new_slice.data])
         is_near_start = slices is op.slices and end <= INLINE_REACH * settings.inline_bytes
         _require_inline_capacity(layout, SPILL_CHUNK_MAX if op.spills or is_near_start else INLINE_CHUNK_MAX)
     shared_slices = _further_owners(old_chunks, slices) if has_joins or slices is not op.slices else ()
-    mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
+    # An mtime in the future is replaced by the entry's time unless a program has set it, because the clock may have been
+    # corrected since the write.
+    mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0
     update = contents.prepare(
         txn, ctx, inode, size=layout.size, more=layout.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns
     )
@@ -148,7 +151,7 @@ def _record_class(txn: WriteTxn, ctx: Context, volume: int, new_slice: NewSlice)
 
 
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
-    """Return the slices without those that are already in their chunks, and without the holes that precede these.
+    """Return `slices` without those that an earlier attempt has committed, and without any holes listed before them.
 
     This handles retries: a client whose commit has timed out sends its slices again, possibly with additional ones.
     """

@@ -3,10 +3,10 @@
 The contents of the file do not change, and neither do size, times or version. So readers are not notified: the extents
 they know stay valid until the old objects are deleted, and then they ask again.
 
-The client read the extents of a range, copied the bytes, and identifies the extents by a digest. If the range has changed
-since, the operation is refused (EAGAIN) and changes nothing. Equal extents of immutable slices are equal bytes, whatever was
-written, cut, shared or compacted in between. Extents with data cover each replaced range without a gap, so holes stay holes.
-The same operation releases the old slices.
+The client has read the extents of a range and copied their bytes, and it identifies those extents by a digest. If the range has
+changed since, the operation is refused (EAGAIN) and changes nothing. Comparing the extents is enough: slices are immutable, so
+equal extents mean equal bytes, whatever happened to the file in between. Each replaced range must consist entirely of data, so
+that holes stay holes. The same operation releases the old slices.
 
 With `fills`, holes and zeros within a range become data, because that is the only way to simplify a chunk of tiny scattered
 extents. This counts as a write: it is charged, changes times and versions, clears privileges, and its result has the inode.

@@ -1,10 +1,13 @@
 """copy_range: copy a range of one file into another, or into the same one, by sharing its slices.
 
-Result: inode (the target), other (the source), count: bytes copied. Fewer bytes than requested are copied if the source ends,
-the target may not grow further, or one operation's limit is reached. At or beyond the source's end, nothing is copied or
-changed. Holes are copied as holes. Ranges in the same file may not overlap (EINVAL). Every copy is charged in full to its
-volume. If a chunk would hold too much inline data, the result is EOPNOTSUPP, and the caller copies the bytes instead.
-The same holds for archived data, so that the caller either fails to read it, or gets a copy that can be read.
+Result: inode (the target), other (the source), count (the bytes copied).
+
+Fewer bytes than requested are copied if the source ends, the target may not grow further, or one operation's limit is reached.
+At or beyond the source's end, nothing is copied or changed. Holes are copied as holes. Ranges in the same file may not overlap
+(EINVAL). Every copy is charged in full to its volume.
+
+If a chunk would hold too much inline data, the result is EOPNOTSUPP, and the caller reads and writes the bytes instead. Data in
+an archive class gives EOPNOTSUPP too, because sharing it would silently create a copy that cannot be read.
 """
 
 from __future__ import annotations

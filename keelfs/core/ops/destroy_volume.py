@@ -91,7 +91,7 @@ def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
 
 
 def _empty(txn: WriteTxn, volume: Volume, remover: tree_removal.TreeRemoval) -> None:
-    """Do one step of emptying the volume's root and its detached trees.
+    """Do one step of emptying the volume's root and its detached trees (removed trees that still await deletion).
 
     The progress in the root is stored in the same way as for a detached tree.
     """
@@ -110,7 +110,8 @@ def _orphans(txn: ReadTxn, volume: Volume, limit: int) -> list[Inode]:
         if len(orphans) >= limit:
             break
         if has_groups(txn) and txn.get(keys.inode(keys.number_at(key))) is None:
-            continue  # it belongs to a volume that is arriving from another Raft group
+            # The orphan belongs to a volume that is moving here from another Raft group, and its inode has not arrived yet.
+            continue
         inode = load_known(txn, keys.number_at(key))
         if inode.volume == volume.id:
             orphans.append(inode)

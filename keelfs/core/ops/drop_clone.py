@@ -1,7 +1,8 @@
-"""drop_clone: discard a copy that did not get a name. A directory becomes a tree that is being removed (tree_removal.py), a
-file an orphan.
+"""drop_clone: discard an unfinished clone, which was never linked into a directory.
 
-Result: count = 1, or 0 if there is no such copy; inode = the orphan.
+A cloned directory is queued for deletion in the background (tree_removal.py). A cloned file becomes an orphan.
+
+Result: count (1, or 0 if there is no such clone), inode (the orphan).
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
 """expire: remove a name for which a rule of a policy is due. Result: the same as for remove_tree.
 
-The leader's walk of the tree may be out of date, so the operation rechecks everything that the decision was based on (ESTALE).
-The exceptions are what only the leader knows: which files are open, and that nothing inside a unit has changed
-(metaserver/lifecycle/expiry.py).
+The leader's walk of the tree may be out of date, so the operation rechecks everything that the decision was based on, and fails
+with ESTALE on a difference. Two conditions are checked only by the leader: that no file is open, and that nothing inside a unit
+has changed (metaserver/lifecycle/expiry.py).
 
 It differs from remove_tree in three ways:
 
 - It deletes nothing permanently, and evicts nothing from the trash. Instead, it fails with ENOTSUP if there is no trash, with
   EDQUOT if a budget is full, and with EFBIG if the file is larger than a budget. It fails with EMLINK if the file's other names
   are in removed trees, because it would be deleted with them.
-- The directory keeps its mtime, by which keep=N orders entries.
-- A file with other names keeps its ctime. Otherwise each name would take a whole period to expire.
+- The parent directory keeps its mtime, because rules with keep=N order entries by their mtimes.
+- A file with other names keeps its ctime. Otherwise each removal would reset the file's age, and the next name would have to
+  wait for the rule's full age again.
 """
 
 from __future__ import annotations
@@ -71,7 +72,9 @@ def path_to(entry: WalkedEntry) -> list[WalkedEntry]:
 def apply(run: OpenRun, op: Expire) -> Result:
     txn, ctx = run.txn, run.ctx
     parent = run.enter(op.parent, ROOT)
-    ctx.accounting.settle()  # the checks read accounts that earlier operations of the entry may have changed
+    # Write the cached accounts to the state first. The checks below read them there, and would otherwise miss the changes of
+    # earlier operations in this entry.
+    ctx.accounting.settle()
     volume, mtime_ns = parent.inode.volume, parent.inode.mtime_ns
     entry, newer = require_due(txn, op, volume, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns))
     if op.next_cookies:

@@ -33,7 +33,8 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishLoad) -> Result:
             raise FsError(errno.EINVAL, f"{actual} were loaded, the dump has {expected}")
         txn.delete(keys.load(op.volume))
         volume = _with_trash(txn, ctx, volume)
-        # A dump does not record when its files were read, or whether its clock was correct. So their ages count from now.
+        # A dump does not record when its files were read, or whether its clock was correct, so their ages must count from now.
+        # Recording a move of the root achieves that, because policies count a file's age from the last move of any ancestor.
         ctx.accounting.move_tree(volume.root, 0, ctx.wall_ns)
         txn.put(keys.volume(op.volume), codec.encode_volume(volume._replace(loading=False)))
         moves.store(txn, op.volume, moves.Move(arrived_ns=ctx.entry_ns))

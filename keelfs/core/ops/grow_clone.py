@@ -1,8 +1,8 @@
 """grow_clone: one step of a copy that shares its source's slices. Result: count = inodes of the copy so far.
 
-The copy is a separate tree (or file) that clients cannot see: its top has no parent, and only the key CLONE refers to it. Its
-contents were read from a snapshot, which owns their slices (background/clones.py). ENODATA if a slice has been freed since,
-because the snapshot was deleted.
+The copy is a separate tree (or file) that clients cannot see: its root has no parent, and only the key CLONE refers to it. The
+contents were read from a snapshot, which keeps their slices alive (background/clones.py). If the snapshot was deleted and a
+slice has been freed, the step fails with ENODATA.
 
 The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name
 (ops/clone.py). EINVAL for a step that is out of sequence.

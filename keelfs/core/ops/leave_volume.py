@@ -1,7 +1,7 @@
-"""leave_volume: apply one step of a move in the source Raft group (cluster/moves.py).
+"""leave_volume: apply one step of a volume's move in the Raft group that the volume leaves (cluster/moves.py).
 
-Result: first (1 if the step has frozen or thawed the volume). ESTALE if the step is not valid in the current phase, or belongs
-to an earlier attempt.
+Result: first (1 if the step has frozen or unfrozen the volume; a frozen volume refuses all ordinary operations). The step fails
+with ESTALE if it is not valid in the current phase, or belongs to an earlier attempt.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ WHY_MAX: Final = 500
 class Leave(enum.IntEnum):
     BEGIN = 1  # may be repeated, which starts a new attempt and ends the pause
     PAUSE = 2
-    COMMIT = 3  # is repeated after a second copy if the target has lost the first
+    COMMIT = 3  # repeated if the target has lost the keys, once they have been copied again
     ACTIVATED = 4
     REMOVE = 5
     FINISH = 6
     ABORT = 7
     DISCARDED = 8
-    OUTDATED = 9  # sent by the owner, `group`, to remove a stale copy that a restore has brought back
+    # Removes a stale copy that a restore has brought back. The volume's current Raft group, `op.group`, sends this step.
+    OUTDATED = 9
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
@@ -49,7 +50,8 @@ def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
             raise FsError(errno.ESTALE, f"the move is in the phase {before.phase.name}")
         after = step(buffer, ctx, op, before)
     except CorruptState as damage:
-        # Refuse the step instead of quarantining the volume: if the volume is away, the quarantine could never be lifted.
+        # Refuse the step instead of quarantining the volume. If another group owns the volume, its quarantine here could never
+        # be lifted.
         raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck`") from damage
     moves.store(buffer, op.volume, after)
     buffer.commit()
@@ -63,7 +65,8 @@ def _begin(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
     if move.phase is Phase.HANDED_OVER:
         return replace(move, attempt=attempt, batches=0)
     _require_not_quarantined(txn, op.volume)
-    aborted = tuple([abort for abort in move.aborted if abort[0] != op.group])  # the new attempt discards the old keys
+    # The new attempt makes the target discard the keys of earlier attempts, so that group needs no separate cleanup.
+    aborted = tuple([abort for abort in move.aborted if abort[0] != op.group])
     return replace(move, phase=Phase.COPYING, attempt=attempt, group=op.group, batches=0, aborted=aborted, why="")
 
 
@@ -98,7 +101,10 @@ def _commit(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
 
 
 def _outdated(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
-    """Redo the commit that a restore has lost, provided that the catalog confirms the new owner."""
+    """Begin to remove a stale copy of the volume, provided that the catalog confirms `op.group` as the new owner.
+
+    This repeats the step COMMIT, which was lost when this group was restored.
+    """
     volume = load_volume(txn, op.volume)
     placement = catalog.place(txn, volume.name)
     is_same = (

@@ -1,8 +1,9 @@
 """load_nodes: load the next batch of a dump into a volume. Result: count (the batches loaded so far, including this one).
 
-A batch that was already loaded changes nothing, so it may be sent again. EINVAL if the batch would leave a gap, or if the dump
-is inconsistent. The state is valid after every batch: directories and the ledger reflect exactly the nodes loaded so far. So an
-interrupted load can be resumed, or the volume destroyed like any other.
+A batch that was already loaded changes nothing, so it may be sent again. The result is EINVAL if an earlier batch is missing,
+or if the dump is inconsistent. The state is valid after every batch: directories and the volume's usage reflect exactly the
+*nodes* (the dump's inodes) that were loaded so far. So an interrupted load can be resumed, or the volume destroyed like any
+other.
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ class _Batch:
         self._next_node = progress.nodes
         self._directories: dict[int, _Directory] = {}
         # These are collected for `charge`, because accounts must not change while the batch may still be refused.
-        self._root: tuple[Inode, Inode] | None = None  # as created, and as in the dump
+        # The root inode as begin_load created it, and as the dump describes it.
+        self._root: tuple[Inode, Inode] | None = None
         self._new_trees: list[tuple[int, int]] = []  # new directories and their parents
         self._directory_limits: list[tuple[Inode, Limits]] = []
         self._owner_charges: list[tuple[Inode, Cost]] = []  # costs for the owners of these inodes
@@ -338,7 +340,8 @@ class _Batch:
                 names.append(name)
                 size += len(name) + len(canonical)
         list_bytes = sum(map(len, names)) + len(names)
-        if list_bytes > XATTR_LIST_MAX + len(trash.FULL_NAME) + 1:  # the trash adds its attribute even to a full list
+        # Allow for one more name, because the trash adds its attribute FULL_NAME even to a list that is already full.
+        if list_bytes > XATTR_LIST_MAX + len(trash.FULL_NAME) + 1:
             raise FsError(errno.EINVAL, f"the names of a node's attributes take {list_bytes} bytes")
         return sum(map(xattrs.listed, names)), acl_numbers[0], acl_numbers[1], size
 
@@ -414,7 +417,10 @@ class _Batch:
         return origin << ORIGIN_SHIFT | number & _LOCAL_SLICE_MASK
 
     def _own_slices(self, chunk: LoadedChunk, chunk_slices: list[SliceRef], inline: dict[int, bytes]) -> None:
-        """Make the chunk an owner of its slices. Data of new inline slices is taken out of `inline` and stored."""
+        """Count the chunk's references to slices that were loaded before, and store the data of its new inline slices.
+
+        The stored data is removed from `inline`.
+        """
         repeated_ids = {self._map_slice(number) for number in chunk.again}
         dump_numbers = {self._map_slice(number): number for number in inline}
         shared: list[SliceRef] = []

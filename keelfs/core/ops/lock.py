@@ -74,8 +74,8 @@ def parse_request(session: int, owner: int, kind: int, type_: int, first: int, l
 def cancel_lock(txn: WriteTxn, ctx: Context, op: CancelLock) -> Result:
     """Cancel a waiting lock request. Result: count = 1 if there is no such request, because it was already granted.
 
-    In that case the client holds the lock and must keep or release it. It cannot be undone here, because the owner's previous
-    locks in the range are no longer known.
+    In that case the client holds the lock and must keep or release it. The grant cannot be undone here, because the owner's
+    previous locks in the range are no longer known.
     """
     waiter = lock_table.wait(txn, ctx.session, op.seq) if 0 <= op.seq < 1 << 64 else None
     if waiter is None:

@@ -5,8 +5,8 @@ volume are skipped. The access time only moves forward, at most to the entry's t
 replaced. Nothing else changes, not even `version`: the caches of other mounts stay correct except for the access time, which is
 not worth an invalidation.
 
-The use map records every read, whatever the flags. The entry's day even overwrites a later day, which can only come from a
-wrong clock.
+The use map records every read, whatever the inode's flags. The entry's day replaces the recorded day even if the recorded day
+is later, because only a wrong clock can cause that.
 """
 
 from __future__ import annotations

@@ -19,7 +19,8 @@ from keelfs.core.txn import WriteTxn
 
 #: With at least this many inodes, one check whether any lock exists is cheaper than a lookup for each inode.
 _LOCK_SCAN_THRESHOLD: Final = 16
-#: The `extents.work` of a small file. Snapshots add little to it, so their slowdown applies only to the work beyond it.
+#: The work of deleting a small file, as `extents.work` counts it. Snapshots hardly slow this part down, so the factor
+#: `preserving.slowdown` applies only to the work beyond this amount.
 _ONE_SLICE_WORK: Final = 4
 
 
@@ -46,6 +47,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
             removed += 1
         else:
             directory.store(txn, remainder)
-            txn.put(keys.orphan(ino), orphan_mark.encode())  # a partly deleted file cannot get a name
+            # Reset the orphan's record, so that a partly deleted O_TMPFILE file can no longer be linked.
+            txn.put(keys.orphan(ino), orphan_mark.encode())
             deferred += 1
     return Result(first=deferred, count=removed)

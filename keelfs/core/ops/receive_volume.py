@@ -1,12 +1,12 @@
-"""receive_volume: apply one step of a move in the target Raft group (cluster/moves.py).
+"""receive_volume: apply one step of a volume's move in the Raft group that receives the volume (cluster/moves.py).
 
-Result: count (1 if the step has more work and must be repeated), first (1 if it has thawed the volume).
+Result: count (1 if the step has more work and must be repeated), first (1 if the step has made the volume available here).
 
-The source may resend any step, and an old step may arrive late. ESTALE if the step belongs to an earlier ticket, or the target
-has not applied the steps before it. EAGAIN if the volume is still leaving this group.
+The source group may resend any step, and an old step may arrive late. A step fails with ESTALE if it belongs to an earlier
+attempt, or if the preceding steps have not been applied. It fails with EAGAIN if the volume is still leaving this group.
 
-The target stores a marker for each key that it adds. So it can discard exactly the keys of a partial copy, and a batch cannot
-change any other key.
+For each key that it adds, this group also stores a *marker*, which is a key under keys.RECEIVED. The markers let the group
+discard exactly the keys of a partial copy, and keep a batch from changing any other key.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from keelfs.core.write_buffer import WriteBuffer
 
 #: The most keys in one step, which then blocks other operations for about 10 ms.
 KEYS_MAX: Final = 1000
-#: Snapshots need inode numbers below 2^48. Moves use numbers up, because each may skip a stripe of every group.
+#: Snapshots need inode numbers below 2^48, so a move must not raise the counter beyond this. Moves consume numbers quickly,
+#: because each may skip one range of numbers for every Raft group (numbers.py).
 _INODES_MAX: Final = 15 << 44
 _VERSION_MAX: Final = 1 << 43  # half of the range that the wire format allows
 _COUNTER_MAX: Final = 1 << ORIGIN_SHIFT + 8
@@ -58,7 +59,8 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
             before = Move(Phase.GONE)
         after, has_more = _STEPS[op.step](buffer, op, before)
     except CorruptState as damage:
-        # Refuse the step instead of quarantining the volume: if the volume is away, the quarantine could never be lifted.
+        # Refuse the step instead of quarantining the volume. If another group owns the volume, its quarantine here could never
+        # be lifted.
         raise FsError(errno.EINVAL, f"the keys of the move are invalid: {damage}") from damage
     if has_thawed := before.is_frozen != after.is_frozen:
         after = replace(after, since=succession.log_index(txn, ctx), arrived_ns=ctx.entry_ns)
@@ -147,7 +149,8 @@ def _put(txn: WriteTxn, volume: int, key: bytes, value: bytes) -> None:
         txn.put(key, codec.encode_volume(decoded._replace(away=True)))
         return
     is_new = txn.get(marker) is None
-    # CLUSTER is accepted because the key that identifies the volume, such as the inode of an entry, may arrive later.
+    # `of_key` returns CLUSTER if it cannot determine the volume. Accept that, because the key that identifies the volume, such
+    # as the inode of an entry's directory, may arrive later.
     if (is_new and txn.get(key) is not None) or volumes.of_key(txn, key, value) not in (volume, volumes.CLUSTER):
         raise FsError(errno.EINVAL, f"a batch has a key of another volume: {key[:20]!r}")
     if is_new:

@@ -33,9 +33,9 @@ def unlink(run: OpenRun, op: Unlink) -> Result:
 def rmdir(run: OpenRun, op: RmDir) -> Result:
     """Remove an empty directory.
 
-    With `mark`, the directory must have that extended attribute, and its permissions and settings must be unchanged since its
-    creation. If the attribute's value ends with the directory's " UID:GID", its owner counts as the creator; otherwise the
-    caller does.
+    With `op.mark`, the directory must have the extended attribute of that name, with the value `op.mark_value`. It must also
+    still have the permissions and settings that its creator would get for a new directory. The creator is taken to be the
+    directory's owner if the value ends with that owner's " UID:GID", and the caller otherwise.
     """
     parent, entry, inode = _find(run, op, RMDIR)
     if not inode.is_dir:
@@ -73,11 +73,13 @@ def _finish_removal(run: OpenRun, parent: OpenDirectory, name: bytes, entry: Den
 
 @RunOfOne
 def remove_tree(run: OpenRun, op: RemoveTree) -> Result:
-    """Remove a directory with everything in it. It disappears at once; the trash takes it, or Sweep deletes it step by step
-    (`count` of the result is 1). A file is removed as by unlink.
+    """Remove a directory with everything in it. A file is removed as by unlink.
 
-    Only root may delete permanently, because ownership is not checked below the directory. Other users delete their files
-    themselves. They may move a directory of their own into the trash, as they may rename it.
+    The directory disappears at once. It either goes to the trash, or Sweep deletes it step by step, in which case the result
+    has `count` 1.
+
+    Only root may delete a tree permanently, because ownership is not checked below the directory. Other users must delete their
+    files one by one. They may move a directory of their own into the trash, because they could also rename it.
     """
     if op.split:
         return _split(run, op)

@@ -117,7 +117,9 @@ def _require_permission(run: OpenRun, move: _Move, exchange: bool, op: Rename) -
     As in Linux, the types are checked together with the permission to remove the replaced inode.
     """
     source, target, _, inode, _, victim = move
-    restoring = not run.ctx.session  # users may only move entries out of the trash
+    # Only the service, which has no session, may move entries into a removed directory in the trash. Users may only move
+    # entries out of the trash.
+    restoring = not run.ctx.session
     run.require_removal(source, inode)
     if victim is None:
         run.require_writable(target, restoring=restoring)
@@ -167,9 +169,9 @@ def _move_charges(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, targe
 def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> None:
     """Raise ENAMETOOLONG if a moved directory's tree would exceed DEPTH_MAX.
 
-    This can happen if it moves deeper, or leaves the trash, where the limit did not apply. Another mount may hold a lease on a
-    subdirectory and have created up to LEASED_LEVELS more levels below it. These can no longer be refused, so room is reserved
-    for them.
+    This can happen if the directory moves deeper, or leaves the trash, where the limit did not apply. Another mount may hold a
+    lease on a subdirectory, and may have created up to LEASED_LEVELS more levels there. Those mkdirs can no longer be refused,
+    so room is reserved for them.
     """
     if not inode.is_dir:
         return

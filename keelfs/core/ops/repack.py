@@ -26,8 +26,8 @@ from keelfs.core.model import CHUNK_BYTES, ZEROS, CopiedRange, Extent, Inode
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: These limits keep one operation from blocking others for more than about 20 ms. EXTENTS_MAX limits both its copied ranges
-#: and, if it has several chunks, their extents.
+#: These limits keep one operation from blocking others for more than about 20 ms. EXTENTS_MAX limits the number of copied
+#: ranges. If the operation has several chunks, it also limits their total number of extents.
 CHUNKS_MAX: Final = 256
 EXTENTS_MAX: Final = 2048
 

@@ -1,8 +1,8 @@
 """repair: atomically change keys of a damaged state. Result: count (the keys changed).
 
 The changes were computed from the state at an earlier index (repair/plan.py). So each key must still have the value it had
-then. Otherwise the result is ESTALE, and the caller must check the state again. Two kinds of keys are exempt, because they
-change constantly while their error stays the same:
+then. Otherwise the result is ESTALE, and the caller must check the state again. Two kinds of keys are exempt, because normal
+operation changes them all the time without affecting the correction that they need:
 
 - A counter is raised to the requested value, never lowered.
 - The usage in accounts and ledgers is corrected by a delta, which preserves the changes made since the check.

@@ -3,8 +3,8 @@
 Result: parts (the result of each step), inode (that of the last step that changed something).
 
 The steps have the same effect as single operations in one entry (tree/open_run.py). But the run takes all their inode numbers
-at once, and charges the accounts once for all new inodes that share a template. E2BIG if the steps are too much work together,
-in which case the client must send fewer at a time.
+at once, and charges the accounts once for all new inodes that share a *template*, which gives their directory, owner, mode and
+ACLs. The run fails with E2BIG if the steps are too much work together, in which case the client must send fewer at a time.
 
 This module also has the rules of create_file, which needs a run's buffer. It combines an exclusive create, a commit of the
 data, a chown, a chmod and a utimens in one step.
@@ -48,7 +48,8 @@ class _BufferedRun(OpenRun):
     txn: WriteBuffer
 
     def __init__(self, txn: WriteTxn, ctx: Context) -> None:
-        ctx.accounting.settle()  # the run has its own accounting, which must read up-to-date accounts
+        # Write the entry's cached accounts to the state, because the run has its own UsageAccounting, which reads them there.
+        ctx.accounting.settle()
         buffer = WriteBuffer(txn)
         accounting = UsageAccounting(buffer, ctx.entry_ns)
         accounting.is_journaled = ctx.accounting.is_journaled
@@ -86,7 +87,9 @@ class _BufferedRun(OpenRun):
     def commit(self) -> None:
         """Make the last checks, and write everything to the state."""
         if self.slice_uses:
-            self.slice_uses.sort()  # a pack has the files in the order of their closes, not of their creates
+            # The ranges of a pack must be used in ascending order. But a pack holds its files in the order in which they were
+            # closed, whereas the steps are in the order of creation.
+            self.slice_uses.sort()
             slice_allocations.write(self.txn, slice_allocations.prepare(self.txn, self.ctx.session, merged(self.slice_uses)))
         for pack, count in Counter([use.slice for use in self.slice_uses if use.joins]).items():
             slices.add_owners(self.txn, pack, count)
@@ -111,7 +114,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
         if is_journaled:
             run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *other_fields)
         results.append(_STEPS[type(step)](run, step))
-        if len(results) > 1:  # one step alone costs no more than the same operation outside a run
+        # The first step is exempt from the limit, because it costs no more than the same operation outside a run.
+        if len(results) > 1:
             run.check_work_limit()
     run.commit()
     changed_inodes = (

@@ -67,8 +67,8 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     Result: count (0 or 1), granted (the waiting requests that its locks had blocked). Closing a session that is not open is not
     an error, because an expiry can race with a detach.
 
-    A session with too many locks or results for one step is left in the state CLOSING, and the leader repeats the operation,
-    always with `keep`. If the first step did not have `keep`, the later steps still delete the session.
+    A session with too many locks or results for one step is left in the state CLOSING, and the leader repeats the operation.
+    The repetitions always set `keep`, but the session becomes dormant only if the first step also had `keep`.
     """
     if txn.get(keys.session(op.session)) is None:
         return Result()

@@ -1,7 +1,8 @@
 """set_flags: set the flags of a regular file or directory, as ioctl_iflags(2). Result: inode.
 
-EOPNOTSUPP for a flag that KeelFS does not support (inode_flags.KNOWN), and for other types. EPERM if the caller is not the
-owner, or changes immutable or append-only without being root. Flags can be changed even while these two are set.
+The result is EOPNOTSUPP for a flag that KeelFS does not support (inode_flags.KNOWN), and for other file types. It is EPERM if
+the caller is not the owner, or changes the immutable or append-only flag without being root. The flags of an immutable or
+append-only inode can still be changed.
 """
 
 from __future__ import annotations

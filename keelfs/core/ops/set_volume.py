@@ -8,8 +8,9 @@ determine the data layout.
 - `trash_days` creates the trash, or lets it expire (trash.py).
 - `compression` and `encryption` have their own rules (data/encoding.py), and so does `sources` (data/sources.py).
 - `slices_from` is not stored. It raises the counter of slice numbers when the volume adopts a store (cluster/forks.py).
-- `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have
-  objects in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
+- `far_store` names the old store when the volume's data begins to move to another one. It also sets `store_since` to the next
+  slice number, so only slices with lower numbers can have objects in the old store. Before the final round of copying,
+  `slices_min` is set to that number, so that no more such slices are committed (keelfs/admin/stores/moving.py).
 """
 
 from __future__ import annotations

@@ -1,14 +1,15 @@
 """setattr: chmod, chown, truncate and utimens in one operation. Result: inode, count.
 
-A file that would lose very many chunks is truncated in steps, from its end. `count` 1 means that it has not reached the
-requested size yet, and the caller repeats the operation.
+A file that would lose very many chunks is truncated in steps, from its end. `count` 1 means that the file has not reached the
+requested size yet, and the caller must repeat the operation.
 
-Side effects as in Linux: a chown of anything but a directory clears setuid, setgid and file capabilities, and so does a
-truncation by a user other than root. A chmod by a user outside the file's group clears setgid. Setting the mode of a symbolic
-link is EOPNOTSUPP. A chmod also changes the access ACL, even if ACLs are off for the volume. A checked truncation needs
-write permission; for ftruncate(2), the client is trusted.
+The side effects are those of Linux. A chown of anything but a directory clears setuid, setgid and file capabilities, and so
+does a truncation by a user other than root. A chmod by a user outside the file's group clears setgid. A chmod also changes the
+access ACL, even if ACLs are off for the volume.
 
-An immutable inode cannot be changed, and an append-only inode only allows setting the times to now (EPERM).
+Setting the mode of a symbolic link gives EOPNOTSUPP. A truncation needs write permission unless `cred.skip_checks` is set; for
+ftruncate(2), the client is trusted. An immutable inode cannot be changed, and an append-only inode only allows setting the
+times to now (EPERM).
 """
 
 from __future__ import annotations
@@ -115,8 +116,11 @@ def preview(txn: ReadTxn, ctx: Context, inode: Inode, op: SetAttr) -> Inode:
 
 
 def _require_flags(inode: Inode, valid: int) -> None:
-    """Check the inode's flags. For an append-only inode, both times may be set to now, and the set-id bits may be cleared (a
-    chown that changes no owner)."""
+    """Raise EPERM if the inode's flags forbid the change.
+
+    An append-only inode allows only setting both times to now, and clearing the set-id bits, as a chown without a new owner
+    does.
+    """
     if valid & ~(_TIMES | _CTIME | _KILL) or (valid & _TIMES and valid & _BOTH_NOW != _BOTH_NOW):
         require_unprotected(inode)
     require_mutable(inode)
@@ -147,7 +151,7 @@ def _require_owner_rights(txn: ReadTxn, inode: Inode, op: SetAttr, valid: int) -
     if valid & _MODE:
         require_owner(inode, cred)
     times = valid & _TIMES
-    if times & _BOTH_NOW == _BOTH_NOW:  # the kernel sets ATIME and MTIME as well
+    if times & _BOTH_NOW == _BOTH_NOW:  # for utimes(NULL), the kernel also sets the bits ATIME and MTIME, so ignore them
         if not caller_is_owner and not allowed(txn, inode, WRITE, cred):
             raise FsError(errno.EACCES, f"inode {inode.ino} is neither owned nor writable by uid {cred.uid}")
     elif times:
@@ -200,7 +204,7 @@ def _with_attributes(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: C
 
 
 def _truncation_step(txn: ReadTxn, inode: Inode, target_size: int) -> tuple[int, Cut, bool]:
-    """Plan one step of a truncation. Returns the size after it, what it cuts, and whether another must follow."""
+    """Plan one step of a truncation. Returns the file's new size, the chunks to cut, and whether another step must follow."""
     if target_size > inode.size or not inode.allocated:
         return target_size, Cut([], [], 0), False
     if beyond := batch_beyond_end(txn, inode):

@@ -4,7 +4,8 @@ Creating a snapshot writes a few records, whatever the size of the tree. The sna
 Deleting it makes it invisible at once, and Sweep then frees the data that nothing else refers to. A snapshot outlives its
 directory.
 
-The caller must be root or own the directory. Scopes other than USER are reserved for the service.
+The caller must be root or own the directory. Only the service may create the hidden snapshots for backups and for its own
+tasks, whose scope is not USER.
 """
 
 from __future__ import annotations
@@ -33,14 +34,19 @@ from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIRECTORY_MAX: Final = 1024
-#: The most user snapshots in a volume. The remaining slots are for the service's snapshots and for deleted ones.
+#: The maximum number of user snapshots in a volume. The rest of the volume's snapshot slots (catalog.SLOTS) are left for the
+#: service's own snapshots, and for deleted ones that still await removal.
 VOLUME_MAX: Final = 30_000
 HOLDS_MAX: Final = 16
 _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """Create a snapshot. ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT at a quota or at a snapshot limit."""
+    """Create a snapshot.
+
+    Raises ENOTDIR, EPERM, EEXIST, ENOENT if the directory was removed, and EDQUOT if a quota or a limit on snapshots is
+    reached.
+    """
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
@@ -83,7 +89,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
 
 
 def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
-    """Delete a snapshot. ENOENT, EPERM; EBUSY while it has a hold, or an open session has its root in it."""
+    """Delete a snapshot. Raises ENOENT, EPERM, or EBUSY if the snapshot has a hold or is mounted."""
     snapshot, inode = _find(txn, ctx, op)
     if snapshot.holds:
         raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(snapshot.holds)}; release them first")
@@ -112,7 +118,8 @@ def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
     """
     keep = schedule.Schedule(op.hourly, op.daily, op.weekly)
     inode = None
-    if ctx.session or any(keep):  # the service removes the schedule of a directory that is gone
+    # Skip these checks when the service removes a schedule, because the directory may no longer exist.
+    if ctx.session or any(keep):
         inode = load_for(txn, ctx, op.ino)
         if not inode.is_dir:
             raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
@@ -137,7 +144,9 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
         raise FsError(errno.EPERM, "the snapshot belongs to a backup, and is deleted with it; see `keelfs backup delete`")
     value = txn.get(keys.inode(snapshot.directory))
     inode = None if value is None else codec.decode_inode(snapshot.directory, value)
-    if not op.cred.skip_checks and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too
+    # If the directory was deleted, its owner is read from the snapshot. Root skips this, because even the snapshot lacks the
+    # directory if one entry both created the snapshot and deleted the directory.
+    if not op.cred.skip_checks and op.cred.uid:
         _require_owner(inode or load_for(SnapshotView(txn, snapshot), ctx, snapshot.directory), op.cred)
     return snapshot, inode
 
@@ -175,7 +184,10 @@ def _caller(txn: ReadTxn, ctx: Context) -> int:
 
 
 def _creator(txn: ReadTxn, ctx: Context, op: CreateSnapshot, inode: Inode) -> int:
-    """Return the creator whose share a new snapshot counts against: the schedule's creator, or else the caller."""
+    """Return the identity that a new snapshot is counted for, encoded by catalog.creator_of.
+
+    A scheduled snapshot counts for the identity that set the schedule, and any other snapshot for the caller.
+    """
     value = txn.get(keys.schedule(inode.volume, inode.ino)) if op.period in schedule.Schedule._fields else None
     return _caller(txn, ctx) if value is None else schedule.creator(value)
 
@@ -202,7 +214,8 @@ def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes,
     """Return the keys of the accounts that pay for a new snapshot. Raises EDQUOT if any of them is overdrawn.
 
     Overwriting a file is never refused, so without this check further snapshots could retain unlimited data. In a volume with a
-    capacity, the root's account pays as well, and snapshots may retain up to that capacity in addition to the live data.
+    capacity, the account of the root directory pays as well, and snapshots may retain up to that capacity in addition to the
+    live data.
     """
     payers = ctx.accounting.removals.limited_above(inode.volume, inode.ino)
     root_key = keys.tree(root)

@@ -1,7 +1,7 @@
 """sweep: do one step of background deletion.
 
-It removes deleted snapshots, the remains of removed trees (tree_removal.py), expired hours of the trash, and the trash itself
-once it is disabled and empty. With `victims`, it instead evicts these entries from the trash.
+It removes deleted snapshots, the remains of removed trees (tree_removal.py), the trash's expired hourly directories, and the
+trash itself once it is disabled and empty. If `op.victims` lists trash entries, the operation only evicts those.
 
 Result: count (the items removed or victims handled, or 0 if there is nothing to do now), first (the slices put into the delete
 queue), survivors, deleted.
@@ -25,7 +25,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     value = txn.get(keys.volume(op.volume)) if op.volume < 1 << 32 else None
-    # A volume that is being loaded must not be swept: nodes that are still to come may belong to an expired hour of the trash.
+    # A volume that is being loaded must not be swept, because later batches of the dump may add files to an expired directory
+    # of the trash.
     if value is None or not codec.decode_volume(op.volume, value).is_live:
         raise FsError(errno.ENOENT, f"volume {op.volume} does not exist, or is being loaded")
     if op.limit < 1:
@@ -39,7 +40,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     if (result := snapshot_removal.step(txn, ctx, op.volume, op.limit)).count:
         return result
     expired = trash.expire(txn, ctx, op.volume, op.limit)
-    if expired:  # stop here, because the leader has not yet checked which files in these hours are open
+    if expired:  # Stop here, because the leader has not yet checked which files in the expired directories are open.
         return Result(count=len(expired), arrivals=expired)
     trees = list(islice(tree_removal.of_volume(txn, op.volume), op.limit))
     # Remove the smallest trees first. Otherwise a tenant's small trees with huge files would pile up behind a tree with
@@ -48,7 +49,9 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         if remover.left <= 0:
             break
         remover.remove_tree(load_known(txn, ino), trail)
-    ctx.accounting.removals.reweigh_trees()  # later operations of this entry must not count the freed space twice
+    # Update the recorded sizes of the removed trees now. Otherwise later operations of this entry would count the freed space
+    # twice.
+    ctx.accounting.removals.reweigh_trees()
     return _result(remover)
 
 

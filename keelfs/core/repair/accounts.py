@@ -61,7 +61,10 @@ def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) ->
 
 
 def _heights(state: State, sums: accounts.SubtreeSums) -> dict[int, int]:
-    """Return the height of each directory, by row. Stored heights are kept where possible, because the volume may be in use."""
+    """Return the corrected height of each directory, by its row in the inode table.
+
+    Stored heights are kept where possible, because the volume may be in use.
+    """
     table = state.inodes
     heights: dict[int, int] = {}
     for row in sorted(filter(table.is_living_directory, range(len(table))), key=sums.height.__getitem__):

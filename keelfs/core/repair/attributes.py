@@ -95,7 +95,7 @@ def _valid_acls(planned: PlannedChanges, state: State, notes: RepairNotes) -> _A
 def _with_acls(inode: Inode, acls: _Acls, notes: RepairNotes) -> Inode:
     """The inode with its remaining ACLs, and the mode that follows from its access ACL."""
     after = inode
-    # Equal ACLs of a volume must share one number. Reversed, so that the first one wins.
+    # Equal ACLs of a volume must share one number. Iterate in reverse, so that the lowest number wins.
     number_of = {value: number for number, value in reversed(acls.items())} if inode.acl or inode.default_acl else {}
     if inode.default_acl:
         record = acls.get(inode.default_acl)

@@ -1,8 +1,8 @@
-"""Repairs the state of clients: closes incomplete sessions, corrects locks and rebuilds their two indexes (I16, I17, I25, I26,
-I36).
+"""Repairs the state of clients (I16, I17, I25, I26, I36).
 
-A client whose session is closed here opens a new one, as after an expiry. If locks conflict, they are granted again in their
-order, and those that conflict with an earlier one are lost.
+This closes sessions whose records are incomplete, corrects the locks, and rebuilds the two indexes of locks. A client whose
+session is closed here opens a new one, as after an expiry. The locks of a file are granted again in their stored order, and a
+lock that conflicts with an earlier one is lost.
 """
 
 from __future__ import annotations

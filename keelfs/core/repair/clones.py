@@ -1,6 +1,7 @@
 """Repairs unfinished clones (I38): if any of their keys is wrong, all of them are cancelled.
 
-Their contents are then handled like any inode without a name (lost.py). The clones can be requested again.
+The inodes that were already copied go to lost+found, like any inode without a name (lost.py). The clones can be requested
+again.
 """
 
 from __future__ import annotations

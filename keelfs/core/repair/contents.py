@@ -65,7 +65,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def _majority_sizes(state: State) -> dict[int, int]:
-    """Return the size of each shared slice, by a vote among its owners.
+    """Return the size of each shared slice, by a majority vote among the chunks that refer to it.
 
     The size is part of the objects' names, so one damaged record must not decide it for all files of a pack.
     """
@@ -121,7 +121,7 @@ def _kind(planned: PlannedChanges, extent: Extent) -> tuple[int, bool]:
 
 
 def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple[int, bool]], owners: Counter[int]) -> None:
-    # The record counts the owners beyond the first, so a slice with one owner has none.
+    # SLICE_REFS counts only the references beyond the first, so a slice that just one chunk refers to must not have this key.
     for key, value in state.pairs(keys.SLICE_REFS):
         if owners[keys.number_at(key)] < 2 or not codec.decode_counter(value):
             planned.delete(key)

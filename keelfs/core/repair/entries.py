@@ -1,7 +1,8 @@
-"""Repairs directory entries: both keys of each agree again and refer to valid inodes (I2, I5, I6, I9).
+"""Repairs directory entries (I2, I5, I6, I9).
 
-An entry with only one key left is restored if the inode lacks a name; otherwise that key is stale and deleted. An invalid entry
-is removed. If its inode has no other name, `lost.reconnect` gives it one.
+Each entry has two keys: a lookup key by name, and a listing key by cookie. After the repair, the two agree and refer to a valid
+inode. If only the listing key is left, the entry is restored if its inode lacks a name, and otherwise the key is deleted as
+stale. An invalid entry is removed. If that leaves an inode without a name, `lost.reconnect` gives it one.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ def is_removed(state: State, row: int) -> bool:
 def _correct_volumes(planned: PlannedChanges, state: State) -> None:
     """Repair entries whose directory and inode are in different volumes.
 
-    The directory's volume is changed if none of its neighbors in the tree shares it, and otherwise the inode's. The choice
-    matters, because the names of objects depend on the volume.
+    If neither the directory's parent nor any of its children is in the directory's volume, the directory is corrected.
+    Otherwise the inode is. The choice matters, because the names of objects depend on the volume.
     """
     table = state.inodes
     pairs = [(table.find(keys.number_at(key)), table.find(codec.decode_dentry(value).ino)) for key, value in _foreign(state)]

@@ -1,4 +1,4 @@
-"""Recounts the names of inodes: nlink, parent, names by directory, marks of orphans (I3, I4, I6 to I8).
+"""Recounts the names of inodes, and corrects nlink, `parent`, and the keys LINK and ORPHAN (I3, I4, I6 to I8).
 
 This runs after all entries are correct and everything that should have a name has one. An inode without names and with nlink 0
 is an orphan and will be reaped.

@@ -53,8 +53,11 @@ def recreate(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def _retype(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Correct types: an inode with entries is a directory; one with contents that is neither a directory nor a link is a
-    file."""
+    """Correct the file types of inodes from their contents.
+
+    An inode with directory entries becomes a directory. An inode with chunks, but with neither entries nor a symlink target,
+    becomes a regular file.
+    """
     table = state.inodes
     with_entries = {keys.number_at(key) for key, _ in state.pairs(keys.DENTRY)}
     with_chunks = {keys.number_at(key) for key, _ in state.pairs(keys.CHUNK)} - with_entries
@@ -77,7 +80,7 @@ def _retype(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def _volume_missing_inodes(state: State) -> int:
-    """The only volume with fewer inodes than were charged to it; 0 if that is ambiguous."""
+    """Guess which volume has lost inodes: the one with fewer inodes than its usage records. Return 0 if that is ambiguous."""
     if len(state.volumes) == 1:
         return next(iter(state.volumes))
     inode_counts = volume_inodes(state)
@@ -122,7 +125,7 @@ def _is_listed(state: State, key: bytes, value: bytes) -> bool:
 
 
 def _sizes(state: State) -> dict[int, int]:
-    """Files that have contents but no inode, with the end of their last extent that has data."""
+    """Return a size for each file that has chunks but no inode. The size is the end of the file's last data."""
     sizes: dict[int, int] = {}
     for key, value in state.pairs(keys.CHUNK):
         ino = keys.number_at(key)
@@ -166,7 +169,10 @@ def reconnect(planned: PlannedChanges, state: State, notes: RepairNotes) -> None
 
 
 def _volume_of(state: State, row: int) -> int:
-    """Return the volume of an inode without a name, or 0 if it is unknown. It is inferred if the inode's field is invalid."""
+    """Return the volume of an inode without a name, or 0 if it is unknown.
+
+    If the inode's own `volume` is invalid, the volume is inferred from its parent, or from the usage of the volumes.
+    """
     table = state.inodes
     parent_row = table.find(table.parent[row])
     for number in (table.volume[row], table.volume[parent_row] if parent_row != NOWHERE else 0):

@@ -1,9 +1,9 @@
 """Plans the repair of a damaged state: changes of keys, and notes that explain them.
 
-The state is checked, and the first stage whose invariants are violated plans changes. Then the state with these changes is
-checked, until nothing is violated or nothing more can be done. So each stage can rely on the earlier ones, and the result that
-the plan reports (`left`) was actually checked. Nothing here writes to the state: the changes go through the log
-(ops/repair.py).
+The repair consists of stages, each of which is responsible for some invariants. Every round checks the state, including the
+changes planned so far, and then runs the first stage that is responsible for a violation. This repeats until nothing is
+violated or no stage makes progress. So each stage can rely on the earlier ones, and the remaining violations (`left`) come from
+a real check. Nothing here writes to the state: the changes go through the log (ops/repair.py).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )
-#: Repaired only when no other violation is left.
+#: These invariants are repaired only when no other violation is left, so that a quarantine is lifted last.
 LAST: Final = frozenset({44})
 #: A stage may have to run again after a later one has revealed more damage.
 ROUNDS_MAX: Final = 4 * len(STAGES)
@@ -82,7 +82,7 @@ def plan(txn: ReadTxn, workspace: Workspace | None = None) -> RepairPlan:
     planned, notes = PlannedChanges(txn), RepairNotes()
     state = State(planned, workspace)
     initial = remaining = list(violations(state))
-    idle: set[int] = set()  # stages that changed nothing since the last change
+    idle: set[int] = set()  # stages that have already run on the current state without effect
     for _ in range(ROUNDS_MAX):
         broken = {violation.number for violation in remaining}
         due = broken - LAST or broken

@@ -1,7 +1,7 @@
 """The planned changes of a repair, and the state as it would be with them.
 
 Each stage of a repair works on the result of the previous ones, and the final result is checked before anything is applied. A
-scan sees the changes made before its call, even if there are more meanwhile.
+scan sees only the changes that were planned before it began, so a stage may write while it scans.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Repairs snapshots (I49, I50). The catalog and the list of changes follow from the records and the saved versions.
+"""Repairs snapshots (I49, I50).
 
-A lost version or history cannot be reconstructed. The snapshots that contain its inode would show wrong contents, so they are
-deleted, and the service removes them as usual. This stage must run before unreadable keys are deleted, because these keys
-identify the affected inodes.
+The catalog of snapshots and their lists of changed keys are rebuilt from the snapshots' records and the saved versions of keys.
+
+A lost saved version, or the lost history of an inode, cannot be reconstructed. The snapshots that contain the inode would show
+wrong contents, so they are deleted, and the service removes them as usual. This stage must run before unreadable keys are
+deleted, because these keys identify the affected inodes.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ def _versions_prefix(ino: int) -> bytes:
 
 
 def _containing(state: State, recount: SnapshotRecount, ino: int) -> list[tuple[int, Span]]:
-    """Return (volume, span) pairs for the snapshots that may read a saved version of an inode."""
+    """Return the snapshots that may read a saved version of an inode, as pairs of a volume and a range of snapshots."""
     inode_history = recount.history_of(ino)
     spans = [(inode_history.volume, span) for span in inode_history.spans] if inode_history else []
     for key, value in state.pairs(_versions_prefix(ino)):

@@ -31,7 +31,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Repair removal records and budgets (I48).
 
-    A trash entry whose record is lost is charged to its owner again, and stays until its hour expires.
+    A trash entry whose record is lost is charged to its owner again, and stays in the trash until it expires.
     """
     differences = removals.differences(state)
     for ino in differences.flagged:
@@ -45,7 +45,7 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def unlist(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Drop invalid entries from the list of removed trees, on which later stages rely."""
+    """Drop invalid entries from the list of removed trees. This runs early, because later stages rely on that list."""
     for ino in state.detached:
         inode = planned.inode(ino)
         if inode is None or not inode.is_dir or not inode.nlink or inode.parent:

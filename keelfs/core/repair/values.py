@@ -17,7 +17,7 @@ from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 #: These cannot be reconstructed from the rest of the state, so they are left for a repair from a backup.
 _IRREPLACEABLE: Final = (keys.VOLUME, keys.RAFT_GROUP)
-#: Without these, a cluster could accept writes to data that another one owns.
+#: These keys are never deleted either. Without them, a cluster could accept writes to data that another cluster owns.
 _IRREPLACEABLE_KEYS: Final = (keys.FORMAT, keys.MIRROR, keys.EPOCH, keys.FENCE, keys.OWN_GROUP)
 
 #: How the loss of each kind of value is described to the user. Kinds that are not listed are reconstructed.

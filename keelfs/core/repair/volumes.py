@@ -38,7 +38,10 @@ def repair_roots(planned: PlannedChanges, state: State, notes: RepairNotes) -> N
 
 
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Recount the ledgers. A removed file whose volume does not exist is assigned to another volume, which reaps it."""
+    """Recount the usage of each volume.
+
+    An orphan whose volume does not exist is first assigned to an existing volume, so that it gets deleted there.
+    """
     table = state.inodes
     strays = [row for row, volume in enumerate(table.volume) if volume not in state.volumes and not table.nlink[row]]
     if strays and state.volumes:
@@ -78,8 +81,8 @@ def _settings(volume: Volume) -> StateSettings:
 def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Raise the counters above every number in use.
 
-    The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices from a
-    dump have their own origin, and are ignored.
+    The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices that
+    were loaded from a dump are ignored, because their numbers do not come from this counter.
     """
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
     for _, value in state.all_chunks():

@@ -1,8 +1,9 @@
 """The records of snapshots: finds them by slot, name and age, and counts the space that they keep.
 
-A snapshot's *number* is the version of the entry that created it, followed by its *slot*. So numbers order snapshots by age,
-and can be compared with the versions of inodes. The slot is the short form that fits into inode numbers (namespace.py). A
-volume uses its slots in turn, so that a mount has long forgotten a deleted snapshot when its slot is used again.
+Each snapshot has a *slot*, which is a small ID that fits into inode numbers (namespace.py). Its *number* has the version of the
+entry that created it in the upper bits, and the slot in the lower bits. So numbers order snapshots by age, and can be compared
+with the versions of inodes. A volume assigns its slots round-robin, so that mounts have long forgotten a deleted snapshot when
+its slot is reused.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ class Scope(IntEnum):
 
     USER = 0
     BACKUP = 1
-    TASK = 2  # exists while the service reads it
+    TASK = 2  # temporary: exists only while the service reads it for a clone or a dump
 
 
-#: A snapshot of each scope excludes the inodes whose `marks` include any of these flags, and everything below them.
+#: For each scope, the inode flags that exclude an inode, and everything below it, from a snapshot. See also `marks`.
 LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: TRASH | NODUMP, Scope.TASK: 0}
 
 
@@ -63,8 +64,9 @@ class Snapshot(NamedTuple):
     holds: tuple[str, ...] = ()  # names, each of which prevents deletion
     payers: tuple[int, ...] = ()  # the directories whose budgets pay for its space
     was_mounted: bool = False  # whether a session has ever had its root in it
-    above: tuple[int, ...] = ()  # the directory's ancestors at its creation, as deep as grants reach
-    creator: int = 0  # see `creator_of`
+    # The directory's ancestors when the snapshot was created, down to the greatest depth that a grant's path can have.
+    above: tuple[int, ...] = ()
+    creator: int = 0  # a hash of the identity that created it (`creator_of`)
     uid: int = 0  # the user who created it; 0 for root and for the service
 
     @property
@@ -83,8 +85,9 @@ class Head(NamedTuple):
     `newest` has the number of the newest snapshot of each scope, or 0. `version` is the version at which a snapshot was last
     created or deleted. `hidden` counts the snapshots in `total` whose scope is not USER.
 
-    The head of ANYWHERE summarizes the volume, with all scopes in `newest[0]`. It outlives the snapshots, to preserve
-    `last_slot`. Its `untracked` is the version of the last change that saved no inode but still requires a new backup.
+    The Head of ANYWHERE summarizes the whole volume, and has the newest snapshot of any scope in `newest[0]`. This Head is kept
+    even without snapshots, to preserve `last_slot`. Its `untracked` is the version of the last change that requires a new
+    backup although no snapshot saved an inode for it.
     """
 
     newest: tuple[int, ...] = (0, 0, 0)
@@ -110,16 +113,17 @@ def marks(inode: Inode) -> int:
 
 
 def creator_of(identity: str) -> int:
-    """Return the pseudo directory number under which a Head counts the snapshots of an identity and its tokens.
+    """Hash an identity into a number that takes the place of a directory in the key of a Head.
 
-    It never equals the number of a live inode. It is 0 for an empty identity.
+    That Head counts the snapshots of the identity and its tokens. The number never equals that of a live inode. It is 0 for an
+    empty identity.
     """
     name = identity.partition("/")[0].encode()
     return 1 << 63 | int.from_bytes(hashlib.blake2b(name, digest_size=7).digest()) if name else 0
 
 
 def creator_of_user(uid: int) -> int:
-    """Return the pseudo directory number under which a Head counts a user's snapshots, or 0 for root."""
+    """Like `creator_of`, but return the number of the Head that counts one user's snapshots. Returns 0 for root."""
     return 3 << 62 | uid if uid else 0
 
 
@@ -227,14 +231,20 @@ def load_known(txn: ReadTxn, volume: int, number: int) -> Snapshot:
 
 
 def is_deleted(txn: ReadTxn, snapshot: Snapshot) -> bool:
-    """Whether a snapshot is deleted. It keeps its record and its slot until removal.py has processed its versions."""
+    """Whether a snapshot is marked as deleted.
+
+    A deleted snapshot keeps its record and its slot until removal.py has processed all old values that were saved for it.
+    """
     return txn.get(keys.deleted_snapshot(snapshot.volume, snapshot.number)) is not None
 
 
 def numbers(
     txn: ReadTxn, volume: int, directory: int = ANYWHERE, scope: int = 0, last: int = keys.U64_MAX - 1
 ) -> Iterator[int]:
-    """Yield the numbers up to `last` of a directory's snapshots in one scope, newest first. ANYWHERE lists all scopes."""
+    """Yield the numbers of a directory's snapshots in one scope, newest first, skipping numbers above `last`.
+
+    With the directory ANYWHERE, this yields the snapshots of the whole volume, in all scopes.
+    """
     ages = txn.scan(keys.snapshot_ages(volume, directory, scope), keys.snapshot_age(volume, directory, scope, last + 1))
     return (keys.U64_MAX - keys.number_at(key, len(key) - 8) for key, _ in ages)
 
@@ -277,7 +287,7 @@ def add(txn: WriteTxn, snapshot: Snapshot) -> None:
 
 
 def delete(txn: WriteTxn, snapshot: Snapshot, version: int) -> None:
-    """Make the snapshot invisible, and leave its versions to removal.py."""
+    """Make the snapshot invisible. removal.py later processes the old values that were saved for it."""
     txn.delete(keys.snapshot_name(snapshot.volume, snapshot.directory, snapshot.name))
     txn.put(keys.deleted_snapshot(snapshot.volume, snapshot.number), codec.MARK)
     for directory, scope in indexes(snapshot):
@@ -290,7 +300,7 @@ def delete(txn: WriteTxn, snapshot: Snapshot, version: int) -> None:
 
 
 def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
-    """Record that the volume changed at `version` without saving an inode, so that its next backup is not skipped."""
+    """Record a change at `version` for which no snapshot saved an inode. Otherwise the next backup would be skipped."""
     if (before := head(txn, volume, ANYWHERE)).total:
         txn.put(keys.snapshot_head(volume, ANYWHERE), encode_head(before._replace(untracked=version)))
 

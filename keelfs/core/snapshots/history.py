@@ -1,8 +1,8 @@
 """The history of an inode: which snapshots contain it, and the saved versions of its keys.
 
-A version is saved under the number of the newest snapshot that needs it. Snapshot S reads the version with the lowest number
-that is at least S, or else the live key. An inode has a history record exactly while one of its keys has a saved version, and
-the inode itself is always saved first.
+A *saved version* is an old value of a key. It is stored under the number of the newest snapshot that needs it. Snapshot S reads
+the saved version with the lowest number that is at least S, or the live key if there is none. An inode has a history record if
+and only if one of its keys has a saved version. The inode itself is always saved before its other keys.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: The kinds of keys that snapshots keep. Each begins with the number of its inode.
 KINDS: Final = keys.INODE + keys.DENTRY + keys.LISTING + keys.CHUNK + keys.XATTR + keys.SYMLINK + keys.LINK + keys.TREE
 ENTRIES: Final = keys.DENTRY + keys.LISTING
-#: Beyond this limit, the spans are merged into a single span of ANYWHERE. That may retain too much, but never too little.
+#: A history with more spans than this gets a single span for the whole volume (ANYWHERE) instead, and is then called *vague*.
+#: That may retain too much, but never too little.
 SPANS_MAX: Final = 32
 
 _HISTORY: Final = struct.Struct(">BIQQ")
@@ -32,7 +33,7 @@ _SAVED: Final = struct.Struct(">BI?")
 
 
 class Span(NamedTuple):
-    """The snapshots of one scope of a directory with numbers from `first` to `last`."""
+    """A range of snapshots: those of `directory` that have this `scope`, and a number from `first` to `last`."""
 
     directory: int
     scope: int
@@ -147,7 +148,7 @@ def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] |
 
 
 def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, SavedVersion] | None:
-    """The decoded version of a key that a snapshot reads, with the number under which it is saved; None if there is none."""
+    """Like `find_version`, but return the number under which the version is saved, and the decoded version."""
     pair = find_version(txn, key, number)
     return None if pair is None else (keys.of_version(pair[0])[1], decode_saved(pair[1]))
 
@@ -187,7 +188,8 @@ def merge_spans(txn: ReadTxn, volume: int, spans: Iterable[Span]) -> tuple[Span,
 def store(txn: WriteTxn, ino: int, old: History | None, new: History | None) -> None:
     """Replace or delete an inode's history.
 
-    Vague histories also go into a separate list, because their inodes may be missing from the snapshots' own lists of changes.
+    An inode with a vague history is also added to a volume-wide list of changes, because the lists of the individual snapshots
+    may lack it.
     """
     if new is None:
         txn.delete(keys.history(ino))

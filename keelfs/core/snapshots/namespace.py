@@ -1,8 +1,8 @@
-"""The live state with the snapshots of users in it, as `DIRECTORY/.snapshots/NAME`: a ReadTxn for queries, guards and clones.
+"""A ReadTxn that shows the live state plus each user snapshot at `DIRECTORY/.snapshots/NAME`, for queries, guards and clones.
 
-An inode in a snapshot has a number of its own, with the snapshot's slot in the upper bits. So clients treat it like any other
-inode, programs can distinguish a file from its old version, and no mapping table has to survive a takeover. Operations cannot
-reach these numbers, because they read the plain state.
+An inode in a snapshot has a number of its own. The upper bits hold the snapshot's *slot*, a small ID that is unique in the
+volume. So clients treat it like any other inode, programs can distinguish a file from its old version, and no mapping table has
+to survive a takeover. Operations cannot reach these numbers, because they read the plain state.
 
 `.snapshots` can be looked up while the directory has a snapshot, but is not listed. A real entry of that name hides it.
 """
@@ -93,7 +93,7 @@ class WithSnapshots:
         number = int.from_bytes(key[1:9])
         view = self._views.get(number)
         if view is None or not view.exists():
-            if (value := self._get(key)) is not None:  # see `may_be_live`
+            if (value := self._get(key)) is not None:  # a live inode can have such a high number too (`may_be_live`)
                 return value
             if number >> INO_BITS == _LIST_SLOT:
                 return self._in_list(split(number)[1], key)
@@ -146,8 +146,9 @@ class WithSnapshots:
     def view_of(self, number: int) -> SnapshotView | None:
         """Return the view of the snapshot that an inode number belongs to, or None if there is no such snapshot.
 
-        For a directory, this verifies that the snapshot contains it. For an unchanged file, that check is left to the guard: a
-        session without a guard may read all live files anyway.
+        For a directory, this also verifies that the snapshot contains the directory. For a file that has not changed since the
+        snapshot, that check is left to the session's guard. A session without a guard needs no check, because it may read all
+        live files anyway.
         """
         view = self._views.get(number)
         if view is not None and view.exists():
@@ -163,7 +164,9 @@ class WithSnapshots:
             and inode_history.newest >= snapshot.number
             and not any(span.has(snapshot) for span in inode_history.spans)
         ):
-            return None  # the view would read a version that was saved for another snapshot, such as a backup's
+            # The snapshot does not contain this inode. Its view would expose a version that was saved for another snapshot,
+            # such as a backup's.
+            return None
         view = SnapshotView(self._txn, snapshot)
         inode = view.inode(ino)
         if inode is None:
@@ -206,9 +209,10 @@ class WithSnapshots:
             return codec.with_parent(value, parent and upper | parent)
         if kind in history.ENTRIES:
             child = upper | codec.entry_ino(value)
-            self._remember(child, view)  # the caller asks for it next
+            self._remember(child, view)  # the caller will probably read the child's inode next
             return codec.with_entry_ino(value, child)
-        if kind == keys.TREE:  # drop the limits: neither its old quota nor those of its ancestors apply
+        # Drop the limits, because no quota applies inside a snapshot, neither the directory's nor an ancestor's.
+        if kind == keys.TREE:
             account = codec.decode_account(value)
             parent = 0 if ino == view.snapshot.directory else upper | account.parent
             return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)

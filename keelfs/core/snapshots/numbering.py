@@ -14,5 +14,5 @@ def is_live(ino: int) -> bool:
 
 
 def split(ino: int) -> tuple[int, int]:
-    """Split an inode number into its slot and the number that the inode has or had in the live state."""
+    """Split an inode number into the snapshot's slot (0 for the live state) and the inode's number in the live state."""
     return divmod(ino, 1 << INO_BITS)

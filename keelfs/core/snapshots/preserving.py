@@ -1,15 +1,16 @@
 """Saves the value of a key at its first change after a snapshot that contains its inode.
 
-Operations are unaware of this. They write through a Preserver, which remembers the values that they replace. After each
-operation it saves the values that a snapshot needs. A saved chunk owns its slices and a saved inode its ACLs, as in a clone.
-Any of these that the operation has just freed are restored.
+Operations are unaware of this. They write through a Preserver, which remembers the overwritten values, and after each operation
+saves those that a snapshot needs. A saved chunk holds references to its slices, and a saved inode to its ACLs, as in a clone.
+If the operation has just freed such a slice or ACL, the Preserver restores it.
 
-An inode belongs to the snapshots of its ancestors that were created since its last change. Every change of its names also
-changes the inode, which records the snapshots so far in its history. So a file that was moved, linked or removed stays in
-exactly the snapshots that contained it, and a file newer than all snapshots needs no walk up the tree.
+A snapshot of a directory contains an inode below that directory if the snapshot was created after the inode's last change.
+Older snapshots that contain the inode are listed in its *history* (history.py). The history is updated whenever the inode
+changes, which includes every change of its names. So a file that was moved, linked or removed stays in exactly the snapshots
+that contained it, and a file newer than all snapshots needs no walk up the tree.
 
-One operation can change thousands of keys: the account of each directory above it, or the chunks of a file. So saving is a
-generator, which yields after each directory and key that took work. The caller may pause there (machine.steps).
+One operation can change thousands of keys, such as the accounts of all ancestors or the chunks of a file. So saving is a
+generator, which yields after each visited directory and each saved key. The caller may pause there (machine.steps).
 """
 
 from __future__ import annotations
@@ -30,15 +31,16 @@ from keelfs.core.snapshots.history import History, SavedVersion, Span
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import merge
 
-#: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the history becomes vague.
+#: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the inode's history becomes
+#: *vague*, which means that the inode is kept for all snapshots of the volume.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
 #: Once a log entry has recorded this many changes of directories, the histories of further directories become vague. This
 #: bounds the entry's writes, which are committed in one step.
 _NOTES_MAX: Final = 4096
 _SLOWDOWN: Final = 5
-#: The kinds of keys whose old values are remembered: the keys of inodes, the data that saved versions own, and histories, which
-#: the removal of a snapshot changes.
+#: The kinds of keys whose old values are remembered. Besides the keys that snapshots keep, these are the inline data, digests
+#: and ACLs that may have to be restored, and the histories, because removing a snapshot changes them.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
 _ALL_SNAPSHOTS: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
 #: Cached, because most log entries change the accounts of the same directories as the previous entry.
@@ -92,7 +94,7 @@ class Preserver:
         self._last = catalog.first_number(version) - 1
         self._before = _StateBefore(txn)
         self._histories: dict[int, History | None] = {}  # up-to-date histories; None if the inode is in no snapshot
-        # Directory -> its snapshots, which no operation can change.
+        # The snapshots that contain each directory. No operation can change that, so this cache is valid for the whole entry.
         self._containing: dict[int, tuple[Span, ...]] = {0: ()}
         # An upper bound on the numbers of the snapshots that may need saved versions.
         self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
@@ -154,7 +156,10 @@ class Preserver:
     # --- which snapshots contain an inode -----------------------------------------------------------------------------
 
     def _update_history(self, ino: int) -> Generator[None, None, History | None]:
-        """Return the history of an inode that is being changed. If newer snapshots contain it, add them and save the inode."""
+        """Update and return the history of an inode that is being changed.
+
+        If snapshots contain the inode that its history does not list yet, they are added, and the old inode is saved for them.
+        """
         txn, old = self._txn, history.find(self._txn, ino)
         if (old is not None and old.newest >= self._newest) or (value := self._before.get(keys.inode(ino))) is None:
             return old
@@ -179,7 +184,8 @@ class Preserver:
         new = History(volume, max(added.values()), inode.next_cookie, spans)
         history.store(txn, ino, old, new)
         self._save(keys.inode(ino), self._with_own_acls(inode) if inode.acl or inode.default_acl else value, new)
-        # List the change under the newest snapshot of each span, because a diff reads only its own directory's snapshots.
+        # Snapshots of several directories may contain the inode. List the change under the newest snapshot of each, because a
+        # diff reads only the lists of one directory's snapshots.
         for number in sorted({*added.values()} - {new.newest}):
             history.note_change(txn, volume, keys.inode(ino), number)
             self._notes += inode.is_dir
@@ -237,8 +243,8 @@ class Preserver:
     def _is_saved(self, key: bytes, inode_history: History) -> bool:
         """Whether the newest snapshot in the history already reads a saved version of the key.
 
-        A version under a higher number can only belong to a deleted snapshot. So the slower scan is needed only while one is
-        being removed.
+        A version under a higher number can only belong to a deleted snapshot. So the slower scan for such a version is needed
+        only while a deleted snapshot is being removed.
         """
         if self._txn.get(keys.version(key, inode_history.newest)) is not None:
             return True
@@ -253,7 +259,7 @@ class Preserver:
         self._charges.setdefault((inode_history.volume, inode_history.newest), []).append(history.weight(key, value))
 
     def _own_slices(self, chunk: bytes) -> None:
-        """Make a saved chunk an owner of its slices, and put back the inline data and digests that the operation deleted."""
+        """Take references to the slices of a saved chunk, and put back inline data and digests that the operation deleted."""
         refs, before = extents.slices(chunk), self._before
         inline = {ref.slice: data for ref in refs if ref.inline and (data := before.get(keys.inline(ref.slice))) is not None}
         slices.regain(self._txn, refs, inline)
@@ -287,7 +293,8 @@ def _of_child(
     """The snapshots that contain a directory: those of its parent, its own, and those in its history."""
     newest = () if head is None else catalog.decode_head(head).newest
     own_spans = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
-    # Backups are filtered like inherited spans, because a backup can exclude even its own directory.
+    # Pass the directory's own backup snapshots through the same filter as its parent's snapshots, because a flag such as NODUMP
+    # excludes even the top directory from a backup.
     parent_spans += tuple([span for span in own_spans if span.scope == Scope.BACKUP])
     own_spans = [span for span in own_spans if span.scope != Scope.BACKUP]
     inherited = _clipped(parent_spans, catalog.first_number(version), keys.U64_MAX, flags)

@@ -1,7 +1,8 @@
 """Removes deleted snapshots in steps.
 
-Each version saved under a deleted snapshot moves to the next older snapshot that contains its inode, unless that has its own
-version. Otherwise the version is dropped, which releases its slices and ACLs.
+A deleted snapshot may have *saved versions*, which are old values of keys. Each goes to the next older snapshot that contains
+the key's inode. If there is no such snapshot, or if that snapshot has its own version of the key, the version is dropped, which
+releases its slices and ACLs.
 
 The work is proportional to the changes made after the snapshot.
 """
@@ -57,7 +58,7 @@ def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
 def would_drop(
     txn: ReadTxn, volume: int, number: int, after: bytes, limit: int
 ) -> tuple[Counter[extents.SliceRef], bytes, int]:
-    """Count how many owners each slice would lose if a snapshot were deleted.
+    """Count how many references each slice would lose if a snapshot were deleted.
 
     This examines the snapshot's chunks after the key `after`, and stops after about `limit` reads. Returns the counts, the next
     `after` (empty at the end), and the number of reads.
@@ -82,7 +83,10 @@ def would_drop(
 
 
 def _older(txn: ReadTxn, inode_history: History | None, number: int) -> list[int]:
-    """Return the newest snapshot before `number` in each span, in order. The last one inherits the saved versions."""
+    """Return the newest snapshot before `number` in each span (range of snapshots) of a history, in ascending order.
+
+    The last snapshot in the list inherits the saved versions of the snapshot `number`.
+    """
     if inode_history is None:
         return []
     spans = [span._replace(last=min(span.last, number - 1)) for span in inode_history.spans]
@@ -155,7 +159,10 @@ class _Removal:
             self.work += extents.work(version.value) // _SLICES_PER_INODE
 
     def _truncated_history(self, key: bytes, old: History, newest: int) -> History:
-        """Return the history without the snapshots after `newest`. Its horizon is the inode's next cookie in `newest`."""
+        """Return the history without the snapshots after `newest`.
+
+        `horizon` is reset to the `next_cookie` that the inode has in the snapshot `newest`.
+        """
         saved = history.version_for(self._txn, key, newest)
         if saved is None or saved[1].value is None:
             raise CorruptState(f"snapshot {newest} has lost inode {keys.number_at(key)}")

@@ -15,7 +15,8 @@ from keelfs.core.txn import ReadTxn
 #: The most snapshots that a schedule may keep over all periods. This leaves the directory room for the next scheduled snapshots
 #: and a few others.
 KEPT_MAX: Final = 1000
-#: The period, and the name prefix, of the undo snapshots of a restore. They expire, and clients may create them.
+#: Undo snapshots have this string as their `period`, and as the prefix of their names. They expire. This is the only period
+#: that a client may give to a snapshot.
 UNDO: Final = "before-restore"
 
 _VALUE: Final = struct.Struct(">BHHHQ")
@@ -38,7 +39,10 @@ def decode(value: bytes) -> Schedule:
 
 
 def creator(value: bytes) -> int:
-    """Return the creator of an encoded schedule (catalog.creator_of), whose share its snapshots count against."""
+    """Return the identity that set an encoded schedule, as hashed by catalog.creator_of.
+
+    The scheduled snapshots count against that identity's share.
+    """
     return _fields(value)[-1]
 
 

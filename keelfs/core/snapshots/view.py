@@ -1,8 +1,9 @@
 """The state as of one snapshot: a ReadTxn on which lookups, listings, dumps and clones work unchanged.
 
 The view is exact for the inodes that the snapshot contains, that is, those reachable by name from its directory. Any other
-inode is either missing, or as it was at the time. Kinds of keys that snapshots do not preserve are read from the live state.
-That is safe because saved versions own their slices and ACLs, which are therefore not deleted.
+inode is either missing, or as it was at the time. Kinds of keys that snapshots do not preserve, such as inline data and ACLs,
+are read from the live state. That is safe because the saved chunks and inodes hold references to them, which prevent their
+deletion.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, Snapshot, m
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 
-#: A scan skips up to this many versions of other snapshots before it seeks, which costs about the same.
+#: A scan steps over up to this many saved versions of other snapshots, and then seeks past the rest. One seek costs about as
+#: much as this many steps.
 _SKIPPED_MAX: Final = 8
 
 
@@ -83,7 +85,8 @@ class SnapshotView:
     def dentries(self, ino: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Scan a directory's entries by name, with a bounded time for each step.
 
-        Two names of the snapshot may be separated by millions that are not in it. These are yielded too, with empty values.
+        Millions of names that the snapshot lacks may lie between two names that it has. So those names are yielded too, with
+        empty values, to let the caller stop.
         """
         prefix, directory = keys.dentries(ino), self._directory(ino)
         if directory is None:
@@ -111,7 +114,8 @@ class SnapshotView:
             if (inode := self.inode(ino)) is None:
                 return None
             scope = self.snapshot.scope
-            left_out = 0 if scope is Scope.USER and inode.parent else LEFT_OUT[scope]  # only a volume's root has a trash
+            # A user snapshot excludes only the trash, which is in the volume's root, so other directories need no filter.
+            left_out = 0 if scope is Scope.USER and inode.parent else LEFT_OUT[scope]
             self._last = ino, _Directory(inode.next_cookie, left_out)
         return self._last[1]
 

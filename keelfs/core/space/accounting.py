@@ -4,18 +4,20 @@ What is charged
  - Bytes are allocated bytes, rounded up to 4 KiB per file. Holes are free; shared slices count in full for every file.
  - Extended attributes, including ACLs, are free up to 512 bytes in total. Beyond that they are charged like a file of that
    size. The target of a symbolic link counts with them.
- - Every inode that exists, even without a name, is charged to its volume, owner and group. The trash's own directories and
-   its entries are charged to no owner or group. The account of `.trash` has no parent. budgets.py bounds what was removed.
+ - Every inode that exists, even without a name, is charged to its volume, owner and group. The trash's own directories and its
+   entries are charged to no owner or group. The trash does not count toward the root directory, because its account has no
+   parent. Removed inodes are limited by budgets instead (budgets.py).
  - Each further name of a file counts as one more inode of the volume.
- - A directory is charged for everything below it, but not for itself: each name as an inode, and a file's bytes once in every
-   directory that holds a name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size
-   moves its usage too.
- - A change of a hard-linked file checks and charges only as many of its directories as one bounded walk reaches (ancestors.py).
-   If there are more, the file gets a backlog (keys.BACKLOG), and Recharge charges them in steps, without checking their limits.
+ - A directory is charged for everything below it, but not for itself. Each name counts as one inode. A file's bytes count once
+   in every directory that holds a name of the file. So a tree's usage is the sum of what its directories hold, and moving a
+   tree of any size moves its usage too.
+ - When a hard-linked file changes, only a limited number of its directories are checked and charged (ancestors.py). If there
+   are more, the file gets a backlog (keys.BACKLOG), and Recharge charges the rest in steps, without checking their limits.
  - A directory's `height` is greater than that of each subdirectory, and at most the number of directories below it.
 
 Rules
- - There is one UsageAccounting per log entry. Until its `close`, accounts are read and changed only through it.
+ - There is one UsageAccounting per log entry. Until `close` is called, all reads and changes of accounts must go through that
+   object.
  - The `require_*` methods only check. They raise EDQUOT, or ENOSPC for the volume as a whole. The other methods never refuse.
  - A limit of 0 means no limit, but a byte limit implies an inode limit (model.py).
  - Freeing is never refused, even above a limit.
@@ -266,8 +268,11 @@ class UsageAccounting:
             raise CorruptState(f"volume {volume} would hold {ledger.inodes} inodes")
 
     def charge_files(self, files: Sequence[Inode], sign: int = 1) -> Cost:
-        """Charge new files to their volume and owners (-1: credit deleted ones), and return their cost for the caller to add to
-        a directory. Each account is updated once, since there may be many files."""
+        """Charge new files to their volume and owners, or with `sign` -1 credit deleted files.
+
+        Returns their total cost, which the caller must apply to a directory. Each account is updated once, since there may be
+        many files.
+        """
         owners: dict[tuple[int, int, int], list[Inode]] = {}
         for inode in files:
             owners.setdefault((inode.uid, inode.gid, inode.flags & UNOWNED), []).append(inode)
@@ -289,25 +294,26 @@ class UsageAccounting:
         if not growth:
             return
         cost = Cost(growth, 0, 0)
-        # A new owner was charged the whole new cost above.
+        # If the owner or group has changed, the charge above already includes the growth.
         if old.uid == new.uid and old.gid == new.gid:
             self.charge(new, cost, 1)
         if old.parent:
             self.add_to_directory(old.parent, cost)
         elif old.nlink > 1 and not old.is_dir:
             self._change_links(new)
-        # A removed file counts in a budget, which must follow its size. A file without `parent` may be an orphan.
+        # A removed file is charged to budgets, so update them for its new size. A file without `parent` may be an orphan, which
+        # is such a file too.
         if old.flags & TRASHED or not old.parent:
             self.removals.reweigh(new)
 
     def _change_links(self, inode: Inode) -> None:
-        """Charge as many directories of a hard-linked file as one walk reaches, and leave the rest to `recharge`."""
+        """Charge the first batch of a hard-linked file's directories, and leave the rest to `recharge`."""
         links, last = self._within_reach(inode.ino, 0)
         self._charge_links(inode, links)
         key = keys.backlog(inode.ino)
         if (value := self._txn.get(key)) is not None:
-            # Keep the position and request another round. If each change restarted the round, frequent changes would keep it
-            # from ever finishing.
+            # The backlog is already being processed. Keep its cursor, and request another round over all directories
+            # afterwards. If each change reset the cursor, frequent changes would keep the round from ever finishing.
             self._txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
         elif last:
             self._txn.put(key, codec.encode_backlog(last, again=False))
@@ -324,7 +330,10 @@ class UsageAccounting:
         return last
 
     def _within_reach(self, ino: int, after: int) -> tuple[dict[int, ChargedNames], int]:
-        """Return as many of a file's directories after `after` as one walk reaches, and the cursor for the rest (0 if none)."""
+        """Return the next batch of a hard-linked file's directories, and the `after` of the following batch (0 if none).
+
+        The batch starts after the directory `after`, and is as large as the budget of ancestors.climb allows.
+        """
         scanned: dict[int, ChargedNames] = {}
 
         def starts() -> Iterator[int]:
@@ -356,7 +365,7 @@ class UsageAccounting:
     # directories
 
     def cost_with_contents(self, inode: Inode) -> Cost:
-        """The cost that moves with a name of the inode. A directory includes everything below it."""
+        """Return the cost of an inode, which for a directory includes everything below it."""
         cost = cost_of(inode)
         if not inode.is_dir:
             return cost
@@ -399,7 +408,7 @@ class UsageAccounting:
         if self.accounts.tree(inode.ino).limits is not None:
             self._txn.delete(keys.limited(inode.volume, inode.ino))
         del self.accounts.trees[inode.ino]
-        self.accounts.paths.pop(inode.ino, None)  # it is empty, so no other path has it
+        self.accounts.paths.pop(inode.ino, None)  # the directory is empty, so no other cached path passes through it
         self.trash_places.clear()
         self._txn.delete(keys.tree(inode.ino))
 

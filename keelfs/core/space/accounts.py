@@ -2,8 +2,8 @@
 
 Each account is read once, changed in memory, and written at the end of the entry.
 
-A user or group without limits gets the volume's default limits with its first inode, as in xfs_quota(8), and keeps them until
-it holds nothing.
+A user or group without limits of its own inherits the volume's default limits when it gets its first inode, as in xfs_quota(8).
+Those limits stay until the user or group owns no inodes any more.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from keelfs.core.model import Inode, Limits, StateSettings, Usage
 from keelfs.core.space import budgets
 from keelfs.core.txn import WriteTxn
 
-#: The id under which a volume stores the limits of new users and new groups: (uid_t) -1 is not a valid user.
+#: The pseudo uid and gid under which a volume stores the default limits. This is (uid_t) -1, which no real user or group can
+#: have.
 DEFAULT_ID: Final = 2**32 - 1
 #: The maximum usage of any account, even without a quota. Huge files can be preallocated almost for free, so without this limit
 #: their sum could overflow 64 bits.

@@ -1,8 +1,8 @@
 """Removed inodes that still take space, and the budgets that limit them (decision 0017).
 
-A removed inode no longer counts against its quotas. Its *removal* record lists the accounts that had limits when it was
-removed, and each of these has a *budget* record with the total. So a tenant cannot escape the limit by moving or removing a
-directory, or by setting its own quotas below it.
+A removed inode no longer counts against its quotas. Instead, its *removal* record lists the accounts that had limits at the
+time of the removal. Each of these accounts has a *budget* record with the total usage of its removed inodes. Because the list
+is fixed, a tenant cannot escape the limit by moving or removing a directory, or by setting quotas on subdirectories.
 
     stage    the inode                           counts in the budget of
     KEPT     is an entry of the trash            the volume and its accounts, each of which also queues it by age
@@ -13,10 +13,13 @@ Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
  - A removal bypasses the trash if it is larger than a budget, or if eviction lags so far behind that the budget would be
    exceeded by more than a whole quota.
- - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
- - Space that snapshots retain counts like orphans. In a volume with a capacity, the budget of its root has the total.
- - That space does not count against a change from a journal. The mount has already reported success for the change, and no
-   headroom could cover it: writing one byte makes a snapshot save a whole chunk, and the file may have left the directory.
+ - A directory's orphans have an allowance: the unused part of the directory's budget, but at least a quarter of its quota.
+   Anything beyond the allowance counts against the quota.
+ - Space that snapshots retain counts like orphans. In a volume with a capacity, the budget of the root directory holds the
+   total for all snapshots.
+ - Space that snapshots retain is ignored when a change from a journal is checked, because the mount has already reported
+   success. Reserving quota for it in advance is impossible: writing one byte makes a snapshot save a whole chunk, and the file
+   may no longer be in the snapshot's directory.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.model import Limits, Usage
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: If more directories with limits are nested, only this many outermost ones have a budget.
+#: If more than this many directories with limits are nested, only the outermost ones pay for a removal.
 DIRECTORIES_MAX: Final = 8
 NOTHING: Final = Usage(0, 0)
 
@@ -54,8 +57,9 @@ _STAGES: Final = tuple(Stage)
 class Removal(NamedTuple):
     """The record of a removed inode that still takes space.
 
-    `accounts` has the keys of the accounts that pay for it. In the stage KEPT, `turn` is its position in the eviction queues,
-    and `cookie` the cookie of its entry in the trash.
+    `weight` is the inode's usage, including everything below a directory. `accounts` has the keys of the accounts that pay for
+    it. In the stage KEPT, `turn` is the inode's position in the eviction queues, and `cookie` is the cookie of its entry in the
+    trash.
     """
 
     stage: Stage
@@ -75,8 +79,11 @@ class Removal(NamedTuple):
 class Budget(NamedTuple):
     """The usage of an account's removed files.
 
-    `kept` is the usage in the trash. `other` is the usage of a volume's detached trees, or of a directory's orphans, and
-    includes `saved`, which snapshots retain. `turns` counts the removals that a volume has ever queued.
+    - `kept`: the usage in the trash.
+    - `other`: for a volume, the usage of the trees that are being deleted. For a directory, the usage of its orphans plus
+      `saved`.
+    - `turns`: for a volume, the number of entries that have ever entered its trash.
+    - `saved`: the usage that snapshots retain.
     """
 
     volume: int
@@ -157,7 +164,10 @@ def volume_of(value: bytes) -> int:
 
 
 def limits_of(txn: ReadTxn, account: bytes) -> Limits | None:
-    """The limits of a directory, user or group, between log entries. A user who owns nothing has the default limits."""
+    """Return the limits of a directory, user or group. A user who owns nothing has the default limits.
+
+    The result is up to date only between log entries.
+    """
     value = txn.get(account)
     if value is None and account[:1] == keys.OWNER:
         value = txn.get(account[:-4] + b"\xff" * 4)  # accounts.DEFAULT_ID
@@ -252,7 +262,7 @@ def charge(txn: WriteTxn, volume: int, accounts: Iterable[bytes], weight: Usage,
 
 
 def _count_in_volume(txn: WriteTxn, removal: Removal, ledger: bytes, sign: int) -> int:
-    """Count an entry that enters (`sign` 1) or leaves (-1) a volume's trash, and return the last turn.
+    """Update a volume's budget for an entry that enters (`sign` 1) or leaves (-1) the trash, and return its `turns`.
 
     This runs for every removal, so for speed it updates the encoded value without building a Budget.
     """

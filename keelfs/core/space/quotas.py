@@ -163,10 +163,11 @@ def headroom_of_volume(txn: ReadTxn, volume: int) -> Headroom:
 
 
 def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT_ID) -> tuple[Gauge, Gauge]:
-    """Return the gauges of bytes and inodes that df(1) shows for an inode: for each, the hard limit with the least headroom.
+    """Return the limits and usage that df(1) shows for an inode, as one Gauge for bytes and one for inodes.
 
-    The candidates are the volume, the directory and its ancestors, the caller, and the group of the caller's new files. If
-    `uid` or `gid` is DEFAULT_ID, the last two are left out.
+    Each Gauge is the hard limit with the least headroom. The candidates are the limits of the volume, of the directory and its
+    ancestors, of the user `uid`, and of the group that this user's new files would get. The user and the group are left out if
+    `uid` or `gid` is DEFAULT_ID.
     """
     (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
@@ -182,7 +183,10 @@ def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT
 
 
 def _charged_directories(txn: ReadTxn, inode: Inode) -> Iterable[int]:
-    """The directories whose limits apply to an inode, without those above them. A removed directory has no account."""
+    """Return the directories from which to search upward for an inode's limits: a directory itself, or a file's parents.
+
+    A removed directory has no account, so the result is empty for it.
+    """
     return (inode.ino,) if inode.is_dir and inode.nlink else parents_of(txn, inode)
 
 

@@ -18,7 +18,7 @@ from keelfs.core.space.accounts import Account, OpenAccounts, add
 from keelfs.core.space.budgets import Removal, Stage
 from keelfs.core.txn import WriteTxn
 
-_ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
+_ENTRY_LEVELS: Final = 4  # The depth of an entry in the trash, whose path is .trash/HOUR/UID/ENTRY.
 
 
 def _directories(removal: Removal) -> tuple[bytes, ...]:
@@ -98,7 +98,10 @@ class Removals:
         return inode_from(fields)
 
     def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
-        """Account for a new orphan, or the top of a detached tree, that was in `parent`. Returns the changed inode."""
+        """Record the removal of an inode from `parent` that does not go to the trash. Returns the changed inode.
+
+        The inode is a new orphan, or the root of a *detached* tree, which is deleted in the background.
+        """
         if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
             accounts = _directories(removal)
             inode = self._set_trashed(inode, False)
@@ -158,7 +161,9 @@ class Removals:
             return
         elif inode.parent:
             removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
-        else:  # hard links: a trash entry is among the top levels of the first chain of ancestors that reaches it
+        # The file has hard links, and any of them may be inside a trash entry. Such an entry is among the top levels of the
+        # first chain of ancestors that reaches it, so only those levels are checked.
+        else:
             chains = [
                 chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._accounts.parent_of)
             ]

@@ -1,8 +1,8 @@
 """Sets and removes an inode's ACLs: checks permission, updates the mode, and writes.
 
-Setting an access ACL also sets the permission bits; an ACL that is equivalent to them is not stored. Removing one leaves the
-bits unchanged, as on local file systems (`setfacl -b` sets a minimal ACL instead), and is no error if there is none. A default
-ACL is stored as given. An empty ACL means none. The flags CREATE and REPLACE are ignored, as in Linux.
+Setting an access ACL also sets the permission bits, and an ACL that the bits express completely is not stored. Removing an ACL
+leaves the bits unchanged, as on local file systems (`setfacl -b` sets a minimal ACL instead). Removing a missing ACL is not an
+error. A default ACL is stored as given. An empty ACL means none. The flags CREATE and REPLACE are ignored, as in Linux.
 
 Errors are checked in the order of Linux: malformed bytes, the inode's flags, no ACL support, a default ACL for a non-directory,
 not the owner, an invalid ACL.

@@ -1,4 +1,8 @@
-"""Reads an inode's protection from the state: its own settings, and the permissions of its ancestors (inode/protection.py)."""
+"""Reads from the state what protects an inode: its own settings, and the permissions of its ancestors.
+
+An ancestor that keeps some users out is a *barrier*. A copy or a restored file that is no longer behind a barrier gets narrower
+permissions (inode/protection.py).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ from keelfs.core.space import budgets, quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Limits on the work. To be safe, ancestors beyond them count as CLOSED for the source, and as open for the copy.
+#: Limits on how many ancestors and ACL bytes are examined. To be safe, an unexamined ancestor of the source is assumed to admit
+#: only root (CLOSED), and an unexamined ancestor of the copy to admit everyone.
 _CLOSED_MAX: Final = 16
 _ACL_BYTES_MAX: Final = 4096
 _RESTORE_LEVELS_MAX: Final = 64
@@ -45,7 +50,7 @@ def own_protection(txn: ReadTxn, parent: Inode, directory: Inode, cred: Cred) ->
     recreated = parent_permissions.inherited(cred.uid, cred.gid, stat.S_IFDIR | 0o777, UMASK)
     is_lost = {
         Loss.FLAGS: directory.flags & inode_flags.KNOWN != inode_flags.inherited(parent.flags, directory.mode),
-        # Read the index keys, because accounts are written only at the end of a log entry.
+        # Read the key LIMITED instead of the directory's account, because accounts are written only at the end of a log entry.
         Loss.QUOTA: txn.get(keys.limited(directory.volume, directory.ino)) is not None,
         Loss.POLICY: txn.get(keys.policy(directory.volume, directory.ino)) is not None,
         Loss.SCHEDULE: txn.get(keys.schedule(directory.volume, directory.ino)) is not None,
@@ -54,7 +59,7 @@ def own_protection(txn: ReadTxn, parent: Inode, directory: Inode, cred: Cred) ->
 
 
 def former_parent(txn: ReadTxn, inode: Inode) -> int:
-    """The inode's directory; for an entry of the trash, the one from which it was removed."""
+    """Return the inode's parent or, for an entry of the trash, the directory from which it was removed."""
     removal = budgets.find(txn, inode.ino) if inode.flags & inode_flags.TRASHED else None
     if (
         removal is None
@@ -84,7 +89,7 @@ def walk_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS
 def between(txn: ReadTxn, source: Iterable[Inode | None], target: Iterable[Inode | None], uid: int) -> list[Permissions]:
     """Return the barriers that no longer protect an inode when it moves from the ancestors `source` to the ancestors `target`.
 
-    A common ancestor does not make up for a lost barrier, because a mount's root may be below it.
+    A common ancestor cannot replace a lost barrier, because a mount whose root is below that ancestor bypasses it.
     """
     target_dirs = {directory.ino: directory for directory in target if directory is not None}
     source = list(source)
@@ -101,7 +106,10 @@ def _key(directory: Inode) -> tuple[int, ...]:
 
 
 def _closed(txn: ReadTxn, directories: Iterable[Inode | None]) -> list[Permissions | None]:
-    """Return the distinct permissions of the directories that may deny access to some user. None stands for unknown ones."""
+    """Return the distinct permissions of the directories that may deny access to some user.
+
+    The list ends with None if a directory is unknown, or if there are too many to examine.
+    """
     distinct: dict[tuple[int, ...], Permissions] = {}
     size = 0
     for directory in directories:

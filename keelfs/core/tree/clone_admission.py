@@ -54,7 +54,10 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
 
 
 def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
-    """Return the cost of a copy for the directories above it. A file with names in several directories counts in each."""
+    """Return what a copy of `top` adds to the usage of each of the copy's ancestors.
+
+    A hard-linked file counts once for each directory that has one of its names.
+    """
     if not top.is_dir:
         return cost_of(top)
     account = quotas.of_directory(txn, top.ino)

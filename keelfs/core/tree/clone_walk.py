@@ -2,12 +2,13 @@
 
 Permissions
  - The caller must be able to read everything: every file, and every directory with its entries (EACCES, with the path).
- - Root's copy keeps owners and everything else. Any other user owns the copy, as with `cp -a`: it has the user's uid, the
-   file's group if the user is in it and otherwise the user's, no setuid and setgid bits where an owner changed, and no
-   attributes and flags that only root may set. Only root can copy device nodes (EPERM).
+ - A copy that root makes keeps the owners and everything else. Any other user becomes the owner of the copy, as with `cp -a`.
+   Each file keeps its group if the user is a member, and otherwise gets the user's group. Setuid and setgid bits are cleared
+   where an owner changed, and attributes and flags that only root may set are dropped. Only root can copy device nodes (EPERM).
  - The copy grants no access that the source, or a directory above it, denied (inode/protection.py).
  - Quotas and policies are for administrators to set, so no copy has them.
- - A container's root (`Cred.limited`) keeps owners and modes, and is otherwise like any other user.
+ - If root in a container (`Cred.limited`) makes the copy, owners and modes are kept, but the other restrictions for users
+   apply.
 
 The walk is depth first, entries in the order of their cookies. Memory holds only the current path and the files with several
 names.
@@ -32,7 +33,7 @@ from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.tree import barriers
 from keelfs.core.txn import ReadTxn
 
-#: An inode whose attributes and extents are larger is split into several pieces.
+#: An inode whose attributes and extents are larger than this is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
 #: The extra bytes counted for each attribute and each unit of extents.work, so that PIECE_BYTES also limits the work.
 _WORK_BYTES: Final = 1024
@@ -64,8 +65,8 @@ def pieces(
 ) -> Iterator[ClonePiece]:
     """Yield all pieces of the copy, its root first. Raises FsError if `cred` may not read something, even with `skip_checks`.
 
-    `lost_barriers` protect the source but not the destination (barriers.between). Whatever the copy cannot preserve is recorded
-    in `losses`.
+    `lost_barriers` are the permissions of the directories that keep users away from the source, but not from the destination
+    (barriers.between). Whatever the copy cannot preserve is recorded in `losses`.
     """
 
     def copy(inode: Inode, first: ClonePiece, trail: Sequence[_Level]) -> Iterator[ClonePiece]:

@@ -220,7 +220,10 @@ def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
 
 
 def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> ChargedNames:
-    """Return how many names the inode has in a directory, and the bytes charged there (or to be charged for the first name)."""
+    """Return how many names the inode has in a directory, and how many bytes the directory is charged for the inode.
+
+    If there is no name yet, the bytes are the amount that the first name would be charged.
+    """
     value = txn.get(keys.link(inode.ino, parent))
     return ChargedNames(0, bytes_of(inode)) if value is None else codec.decode_names(value)
 
@@ -237,7 +240,10 @@ def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:
 
 
 def _last_parent(txn: WriteTxn, ctx: Context, inode: Inode) -> int:
-    """Return the directory of a file's last remaining name. Also settle its backlog and delete its hard-link keys."""
+    """Return the directory of a file's last remaining name, and delete the file's LINK key.
+
+    If the file has a backlog, this deletes it, and charges that directory for the file's current size.
+    """
     links = list(islice(links_of(txn, inode.ino), 2))
     if [names.number for _, names in links] != [1]:
         raise CorruptState(f"inode {inode.ino} has one name left but is counted in {links}")

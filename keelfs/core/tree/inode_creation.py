@@ -33,7 +33,7 @@ _SETGID_EXEC: Final = 0o2010
 class Template:
     """The prototype of a new inode, without number, times and versions, together with its encoded ACLs.
 
-    `has_limits` is false if it is exempt from quotas.
+    `has_limits` is false if the new inode is exempt from quotas.
     """
 
     inode: Inode

@@ -15,8 +15,8 @@ from keelfs.core.lock import lock_table
 from keelfs.core.model import Inode
 from keelfs.core.txn import WriteTxn
 
-#: The work limit of one step, in slices (extents.work). The last chunk, and the attributes and locks of the last inode, may
-#: exceed it.
+#: The work limit of one step, counted in slices (extents.work). A step may exceed the limit by its last chunk, and by the
+#: attributes and locks of its last inode.
 STEP_WORK: Final = 768
 
 

@@ -1,7 +1,8 @@
 """Restores the trash of a volume that is loaded from a dump.
 
-A dump contains the trash's own directories as ordinary ones. Here they get their flags back, and removed files get names with
-the inode numbers of the new volume. The flag TRASH anywhere else comes from a dump of a part of the trash, and is dropped.
+A dump contains the trash's own directories as ordinary ones. Here they get their flags back, and the names of removed files are
+rewritten with the inode numbers of the new volume. A directory outside `.trash` can have the flag TRASH only if a part of the
+trash was dumped by itself, so that flag is dropped.
 """
 
 from __future__ import annotations
@@ -44,15 +45,16 @@ def adapt_node(txn: WriteTxn, ctx: Context, progress: LoadRecord, parent: Inode,
     is_hour = trash_record is not None and trash_record.ino == parent.ino
     if not is_dir or not (HOUR.fullmatch(node.name) if is_hour else node.name == b"%d" % node.uid):
         raise FsError(errno.EINVAL, f"the dump's trash has {node.name!r} of mode {node.mode:o} among its own directories")
-    # An hour's btime is its end in the steady time of another cluster. So its retention starts again from now.
+    # The trash has one directory per hour, whose btime holds the end of that hour in steady time. The dump has another
+    # cluster's steady time, which means nothing here, so the retention starts again from now.
     return node._replace(flags=IMMUTABLE | TRASH, btime_ns=ctx.entry_ns) if is_hour else node._replace(flags=TRASH)
 
 
 def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: bytes, cookie: int) -> None:
     """Create or update the removal record of a loaded trash entry. An entry with other names gets no record.
 
-    A dump does not say which budgets paid for the entry, so those of its former directory are charged, if that has been loaded
-    already.
+    A dump does not say which budgets paid for the entry. So the budgets of the entry's former directory are charged, provided
+    that the directory has already been loaded.
     """
     if not inode.parent:
         directory.store(txn, accounting.removals.release(inode))

@@ -1,14 +1,17 @@
 """A run: changes of names that share the work on their directories. A single change is a run of one.
 
 The rules of each such operation are one function `(run, op) -> Result`, a *step*. A step makes all its checks before it writes.
-The run remembers which checks a directory has passed, and what a new inode looks like there. It stores each directory once.
+The run keeps the directories that it uses *open*: it caches their inodes, the checks that they have passed, and templates for
+new inodes in them. Each directory is stored only once.
 
 Invariants
- - While a directory is open, its `inode` here is newer than the stored one. So a step reads inodes only through the run.
- - A step calls `settle` before it reads or credits an account, because charges may be postponed.
- - No step changes what the remembered checks depend on: the mode, owners, flags and ACLs of a directory, and those above it.
-   There are two exceptions. A step that moves or removes a directory loads it, which closes it. A step that moves a directory
-   to another parent is the last one of its run.
+ - While a directory is open, its cached `inode` may be newer than the stored one. So a step must read inodes only through the
+   run.
+ - The run may postpone charges to accounts. So a step must call `settle`, which applies them, before it reads or credits an
+   account.
+ - The cached checks depend on the mode, owners, flags and ACLs of a directory, and on its ancestors. No step changes these,
+   with two exceptions. A step that moves or removes a directory calls `load`, which closes that directory and so drops its
+   cached checks. A step that moves a directory to another parent is the last one of its run.
 """
 
 from __future__ import annotations
@@ -180,7 +183,7 @@ class OpenRun:
         return fields
 
     def _use_acl(self, template: Template, value: bytes) -> int:
-        self.work += len(value) // 8  # hashing it is much less work than checking it
+        self.work += len(value) // 8  # hashing an ACL is much less work than checking permissions against it
         return acl_store.use(self.txn, template.inode.volume, value)
 
     def add(self, open_dir: OpenDirectory, template: Template, name: bytes, fields: list[int]) -> Result:
@@ -211,7 +214,7 @@ class OpenRun:
 
 
 class RunOfOne(Generic[_Op]):
-    """Turns a step into the rules of its operation, `(txn, ctx, op) -> Result`."""
+    """A decorator that turns a step into a standalone operation `(txn, ctx, op) -> Result`, with a run of its own."""
 
     def __init__(self, step: Callable[[OpenRun, _Op], Result]) -> None:
         self.step = step

@@ -1,4 +1,4 @@
-"""The value of an orphan's key: whether it may still get a name, and where it was.
+"""Encodes the record of an orphan: whether the orphan may still get a name, and which directories it was in.
 
     ORPHAN    version u8 | 1 u8, if it never had a name | the topmost directories above its last name, u64 each
 
@@ -15,7 +15,7 @@ from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.errors import CorruptState
 
 _HEADS: Final = (b"\x01", b"\x01\x01")
-_LEVELS: Final = DEPTH_MAX + 1  # the root, and the deepest directory that a grant can name
+_LEVELS: Final = DEPTH_MAX + 1  # Only the root and the levels that a grant's path can name are recorded.
 _LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
 
 

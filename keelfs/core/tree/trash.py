@@ -6,8 +6,9 @@ Rules
  - The inode does not change: number, attributes, ACLs, data. It gets the flag TRASHED, so programs see a link count of 0.
  - Whiteouts (character devices 0:0, with which overlayfs marks removed names) are not kept.
  - A file with other names is only unlinked. Anything removed inside the trash, or in a tree that is being removed, is deleted.
- - `.trash` and its hours belong to root, and the directories in them to the users whose files they hold. So the mounting kernel
-   controls who sees what. Users cannot change these directories; entries come into them only by removals (inode_flags.TRASH).
+ - `.trash` and its hour directories ("hours") belong to root. Each directory inside an hour belongs to the user whose files it
+   holds. So the kernel's usual permission checks control who sees what. Users cannot change these directories, and only
+   removals add entries to them (inode_flags.TRASH).
  - A removed file leaves all quotas, and counts in budgets instead (space/budgets.py). What does not fit there is deleted at
    once: a removal is never refused because of the trash.
  - An hour's directory is named after the time of day, which may be wrong. So its btime holds the end of the hour in steady
@@ -38,8 +39,8 @@ from keelfs.core.tree.trash_names import hour_name as hour_name
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NAME: Final = b".trash"
-#: When a trash is loaded from a dump, this bit marks the number of a former directory that the dump lacks. No inode has such a
-#: number.
+#: The name of a trash entry includes the inode number of its former directory. If the entry is loaded from a dump that lacks
+#: this directory, the number gets this bit, so that it matches no inode.
 GONE: Final = 1 << 63
 
 _TYPE: Final = 0o170000
@@ -69,8 +70,8 @@ def lose_name(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) ->
     is_dir = inode.is_dir
     use_trash = is_enabled_for(run, source) and (inode.nlink == 1 or is_dir) and not _is_whiteout(inode)
     if use_trash and (trashed := keep(run, inode, source, name)) is not None:
-        # The kernel that removed a directory refuses to create entries in it afterwards. With a new generation, it treats the
-        # restored directory as a different inode.
+        # The kernel that removed a directory refuses to create entries in it afterwards. So give the directory a new
+        # generation, which is kept in `data_version`. After a restore, the kernel then treats it as a different inode.
         return Lost(trashed.inode._replace(data_version=run.ctx.version), trashed.arrivals) if is_dir else trashed
     if is_dir:
         return Lost(directory.lose_directory(run.txn, run.ctx, inode))
@@ -159,7 +160,8 @@ def _owner_directory(run: OpenRun, inode: Inode, arrivals: list[tuple[Inode, byt
         entry = directory.find(run.txn, ino, name)
         ino = _make_trash_dir(run, run.open(ino), name, uid, mode, flags, arrivals) if entry is None else entry.ino
         if flags & IMMUTABLE:
-            # An hour's btime is its end in steady time. If that has passed, the clock was set back and is repeating the hour.
+            # The btime of an hour directory holds the end of the hour in steady time. Set it for a new directory. Set it again
+            # if that time has passed, which means that the clock was set back and is repeating the hour.
             hour = run.load(ino)
             if hour.btime_ns < ctx.entry_ns or entry is None:
                 run.store(hour._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS)))
@@ -239,7 +241,8 @@ def expired_hours(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tu
     hours = []
     for key, value in islice(txn.scan(keys.listings(trash.ino)), limit):
         ino, _, name = codec.decode_listing(value)
-        if load_known(txn, ino).btime_ns > latest_ns:  # hours are listed in order of creation
+        # Hours are listed in order of creation, so the remaining ones have not expired either.
+        if load_known(txn, ino).btime_ns > latest_ns:
             break
         hours.append((name, keys.number_at(key, 9), int(ino)))
     return hours
@@ -274,7 +277,7 @@ def expire(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Arrivals:
 
 
 def evict(txn: WriteTxn, ctx: Context, remover: tree_removal.TreeRemoval, volume: int, ino: int) -> Arrivals:
-    """Delete a trash entry before it expires, unless it has already left the trash. A directory is only detached.
+    """Delete a trash entry before it expires, unless it has already left the trash. Sweep deletes a directory's contents later.
 
     Returns (directory, name) for each removed entry.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-#: Holds the old name of an inode if it is too long for a name in the trash.
+#: The extended attribute that holds an inode's old name if that name had to be truncated in the trash.
 FULL_NAME: Final = b"trusted.keelfs.name"
 
 _HOUR_NS: Final = 3600 * 1_000_000_000

@@ -1,13 +1,13 @@
 """Removes directory trees: one operation detaches a tree from the file system, later ones delete its contents in small steps.
 
-A detached tree is a directory without a name, whose parent is 0, with everything in it. keys.TRASH lists it, so that a new
-leader continues the work. The value records the progress: pairs of a directory and the cookie up to which it is empty. This
-only avoids scanning deleted entries again; the work ends when a scan from the start finds nothing. A directory that is deep in
-the tree becomes a detached tree of its own, so that no step has to walk far.
+A *detached* tree is a directory without a name, whose parent is 0, with everything in it. Each has a key under keys.TRASH, so
+that a new leader continues the work. The key's value records the progress, as pairs of a directory and the cookie up to which
+its entries are deleted. The progress only avoids scanning deleted entries again; the work ends when a scan from the start finds
+nothing. A directory that is deep in the tree becomes a detached tree of its own, so that no step has to walk far.
 
-Inodes are deleted directly here, without becoming orphans first, which would double the work. So the leader lists the open
-inodes (`spared`), which become orphans instead. So do inodes that were created after the leader's check, or had another name at
-that time, because it cannot know whether they are open.
+Inodes are deleted directly here, because turning them into orphans first would double the work. Open inodes must survive, so
+the leader lists them (`spared`), and they do become orphans. So do inodes that were created after the leader made its list, or
+had another name at that time, because the leader cannot know whether they are open.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from keelfs.core.tree import directory, inode_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _DIR: Final = 4
-#: Files with more chunks are left to Reap, which deletes them in steps.
+#: A file with more chunks than this is left to Reap, which deletes it in steps.
 CHUNKS_MAX: Final = 64
 #: This many units of work in inode_removal.py count as one inode.
 _WORK_PER_INODE: Final = 3
 #: The work of a file's first chunk, which is included in the cost of its inode.
 _FIRST_CHUNK_WORK: Final = 4
-#: A subdirectory below this many levels is detached.
+#: A subdirectory that is deeper than this becomes a detached tree of its own.
 _LEVELS_MAX: Final = 24
 #: Entries that are read at a time, on each level.
 _PAGE: Final = 128
@@ -41,7 +41,10 @@ _LEVELS_PER_INODE: Final = 4
 
 
 class Spared(NamedTuple):
-    """Inodes that must stay as orphans: those in `inodes`, all if `every`, and files changed after the version `since`."""
+    """The inodes that may be open, and so must become orphans instead of being deleted.
+
+    These are the inodes in `inodes`, and all that changed after the version `since`. With `every`, all inodes are spared.
+    """
 
     inodes: frozenset[int] = frozenset()
     since: int = 1 << 63
@@ -70,7 +73,7 @@ def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]
 def detached_among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
     """Return the given inodes whose only name is in a detached tree of the volume.
 
-    Returns None if they are spread over more directories than one bounded walk reaches.
+    Returns None if the inodes are spread over too many directories to check (ancestors.REACH).
     """
     by_directory: dict[int, list[int]] = {}
     for ino in inodes:
@@ -151,7 +154,9 @@ class TreeRemoval:
                 self._split_off(level, subdir)
             elif self.left <= 0:
                 break
-            elif level.skipped:  # entries added in the meantime may come before `after`
+            # The scan resumed at a saved cookie. Scan once more from the start, because entries that were added in the meantime
+            # may come before that cookie.
+            elif level.skipped:
                 level.after, level.skipped = 0, False
             elif len(levels) == 1:
                 self._settle(level)
@@ -163,7 +168,7 @@ class TreeRemoval:
         return [(level.inode.ino, level.after) for level in levels if level.after]
 
     def remove_inode(self, inode: Inode) -> None:
-        """Remove an inode that has no entry, or one step of it if it is a large file."""
+        """Delete an inode that has no entry. Of a large file, only the next batch of chunks is deleted."""
         remainder, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._may_have_locks)
         if remainder is None:
             self._ctx.accounting.remove_inode(inode)
@@ -181,7 +186,10 @@ class TreeRemoval:
             accounting.removals.abandon(accounting.removals.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
 
     def above(self, ino: int) -> list[int]:
-        """Return a directory outside the tree and its ancestors, and charge the walk to the work budget."""
+        """Return the inode numbers of a directory and its ancestors, and charge the walk to the work budget.
+
+        The directory is outside the tree that is being removed.
+        """
         chain = self._ctx.accounting.above(ino)
         self.left -= len(chain) // _LEVELS_PER_INODE
         return chain
@@ -241,7 +249,8 @@ class TreeRemoval:
             remainder, slices, work = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._may_have_locks)
             if remainder is None:
                 self._count(slices, work)
-                self.survivors.pop(inode.ino, None)  # it is listed if this step has removed another of its names
+                # The file is among the survivors if this step has already removed another of its names.
+                self.survivors.pop(inode.ino, None)
                 self.deleted.append(inode.ino)
                 return True
             inode = remainder
@@ -249,7 +258,8 @@ class TreeRemoval:
         inode = directory.lose_name(txn, ctx, inode, parent)
         directory.store(txn, inode)
         self.survivors[inode.ino] = inode, parent
-        if had_backlog and inode.parent:  # count the work of charging the directory of its last name
+        # `lose_name` has charged the ancestors of the file's last name, so count that walk as work.
+        if had_backlog and inode.parent:
             self.above(inode.parent)
         self._count(slices, work)
         return False

@@ -1,4 +1,6 @@
-"""The controller's records, in `.csi` in the directory of a class. Only root can enter it, and no claim contains it.
+"""The controller's records, stored in `.csi` in the directory of each StorageClass.
+
+Only root can enter `.csi`, and it is outside all claims.
 
     .csi/volumes/NAME                 an entry: a directory with a CatalogRecord as an extended attribute
     .csi/volumes/NAME/data            the claim's directory, until it is complete and moves to its path
@@ -8,7 +10,8 @@
 An entry is created before anything else, and removed after everything else. So a retry finds the leftovers of a crash.
 
 A snapshot is removed once its entry is marked as deleted and has no readers. A reader registers before it checks the mark, and
-a deletion sets the mark before it checks for readers. So they need no lock, even in two controllers.
+a deletion sets the mark before it checks for readers. So at least one side sees the other, and no lock is needed, even between
+two controllers.
 """
 
 from __future__ import annotations
@@ -33,9 +36,10 @@ if TYPE_CHECKING:
     from keelfs.protos import meta_pb2 as pb
 
 DATA: Final = "data"
-#: An extended attribute of an entry: the inode of the claim's directory, set once the directory has its owner, data and quota.
-#: After a restore from a backup, only the directory's MARK links it to the entry, but a privileged pod can change MARK. The
-#: value is 0 for a claim that has become a reader of its snapshot.
+#: An extended attribute of an entry: the inode number of the claim's directory. It is set once the directory has its owner,
+#: data and quota. The value is 0 for a claim that has become a reader of its snapshot. The directory also points back to the
+#: entry, with the attribute MARK. Both are needed: only MARK is still valid after a restore from a backup, but a privileged pod
+#: can change MARK.
 DATA_INODE: Final = b"trusted.keelfs.made"
 #: An extended attribute of a snapshot's entry, set when its VolumeSnapshot has been deleted.
 DELETED: Final = b"trusted.keelfs.deleted"
@@ -49,12 +53,12 @@ class CatalogRecord(BaseModel, frozen=True):
     Unknown fields are ignored, so that a later release can add fields.
     """
 
-    name: str  # as the caller gave it
+    name: str  # the name in the CSI request
     source: str = ""  # the ID of the source volume or snapshot
     path: str = Field(min_length=1)  # the path of the data, relative to the class's directory
     terms: str = ""  # a digest of the parameters that shape the directory
-    skip_trash: bool = False  # deleting it bypasses the trash
-    capacity: int = 0  # the quota that a snapshot's claim had
+    skip_trash: bool = False  # deleting the data bypasses the trash
+    capacity: int = 0  # for a snapshot: the quota of the claim that it was taken from
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +166,7 @@ async def erase(tree: ControllerTree, handle: CsiHandle) -> None:
     if entry.origin is not None:
         await _remove_reader(tree, entry.origin, handle)
     elif entry.is_in_snapshot:
-        await tree.set_xattr(entry.ino, DELETED, b"1", *GONE)  # another controller may be faster
+        await tree.set_xattr(entry.ino, DELETED, b"1", *GONE)  # another controller may already have removed the entry
         if await tree.first_names(entry.ino):
             return
         if snapshot := await snapshot_of(tree, entry):

@@ -1,7 +1,8 @@
 """Notifies the owner of a claim when its directory is almost full or has disappeared, even if no pod uses it.
 
-The standard health monitor cannot do this, because its calls carry no Secret. One list of quotas for each Secret and KeelFS
-volume covers all its claims. All replicas check, but only the replica that changes a claim's condition sends the event.
+The standard CSI health monitor cannot do this, because its calls carry no Secret. The check lists the quotas once per Secret
+and KeelFS volume, instead of once per claim. Every replica of the controller runs the check, but only the replica that changes
+a claim's condition sends the event.
 """
 
 from __future__ import annotations

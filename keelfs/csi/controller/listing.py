@@ -1,7 +1,10 @@
-"""Answers ListSnapshots. The controller has no credentials of its own, so a caller learns only what its Secret's grants cover.
+"""Answers ListSnapshots.
 
-Kubernetes asks only for one ID, to check a snapshot that an administrator has imported. The specification also requires lists.
-Nothing records where the classes' directories are, so a list searches for their catalogs.
+The controller has no credentials of its own, so a caller sees only the snapshots that the grants of its Secret cover.
+
+Kubernetes only ever asks for a single ID, to check a snapshot that an administrator has imported. But the CSI specification
+also requires full lists. Nothing records where the StorageClasses' directories are, so a full list searches the volumes for the
+controller's records (catalog.py).
 """
 
 from __future__ import annotations

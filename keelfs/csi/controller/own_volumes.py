@@ -1,6 +1,7 @@
-"""Claims that have a dedicated KeelFS volume. The volume holds a catalog and the claim's directory, which volumes.py manages.
+"""Creates and deletes claims that have a dedicated KeelFS volume.
 
-A volume belongs to a claim if its catalog has the claim's entry, or if the volume is still empty.
+Such a volume holds the controller's records (catalog.py) and the claim's directory (volumes.py). A volume belongs to a claim if
+those records have an entry for the claim, or if the volume is still empty.
 """
 
 from __future__ import annotations
@@ -90,8 +91,8 @@ def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) 
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     """Destroy a volume: first its backups, then its objects, then its record.
 
-    The backups go first because a listed backup must be complete. The record goes last because a retry needs it to find the
-    objects.
+    The backups are deleted first, because a backup that is still listed must have all its objects. The volume's record is
+    deleted last, because a retry needs it to find the objects.
     """
     if (volume := find_volume(admin, name)) is None:
         return

@@ -147,7 +147,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
 
     async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: object) -> csi.ListSnapshotsResponse:
-        """List one page of snapshots. A token is the ID with which the next page begins."""
+        """List one page of snapshots. A page token is the ID of the first snapshot on the next page."""
         if request.max_entries < 0:
             raise CsiError(StatusCode.INVALID_ARGUMENT, "max_entries is negative")
         if request.starting_token and not CsiHandle.parse(request.starting_token, HandleKind.SNAPSHOT):
@@ -227,7 +227,10 @@ def _require_supported(capabilities: Iterable[csi.VolumeCapability]) -> None:
 
 
 def _topology(parameters: ClassParameters, requirement: csi.TopologyRequirement) -> list[csi.Topology]:
-    """Return the topology of a new volume. Every node can reach it, but a class may confine its pods to nodes with caches."""
+    """Return the topology of a new volume.
+
+    Every node can reach the volume, but a StorageClass may confine the volume's pods to nodes with caches.
+    """
     if parameters.topology == "any":
         return []
     topologies = (

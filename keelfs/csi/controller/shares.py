@@ -1,7 +1,8 @@
 """Shares the controller among tenants.
 
-A standard sidecar serves all namespaces from one queue, with 100 workers. So each tenant runs only a few operations at a time,
-and may keep only some of the workers waiting. The sidecar repeats a refused call later, and meanwhile serves the others.
+Each standard CSI sidecar, such as the provisioner, serves all namespaces from one queue with 100 workers. So that one tenant
+cannot occupy them all, a tenant runs only a few operations at a time, and only a limited number more may wait. Further calls
+are refused. The sidecar retries them later, and meanwhile serves other tenants.
 """
 
 from __future__ import annotations

@@ -39,7 +39,8 @@ async def _create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
     async with open_tree(secret, handle.volume, handle.directory) as tree:
         if tree is None:
             raise catalog.not_found(str(source), source.kind)
-        existing = await catalog.read(tree, handle)  # a finished snapshot no longer needs its source
+        # A retry reuses the existing record, so a finished snapshot is returned even if its source claim is gone.
+        existing = await catalog.read(tree, handle)
         if existing is not None and await tree.xattr(existing.ino, catalog.DELETED):
             raise CsiError(StatusCode.ALREADY_EXISTS, f"{handle} was deleted, but claims still use it; use another name")
         record = existing.record if existing else await _record(tree, source, name)

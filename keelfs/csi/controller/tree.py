@@ -139,7 +139,8 @@ class ControllerTree:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred()))
         response = await self._await_response(self._session.change(request), (errno.EEXIST, *GONE), None)
-        if response and response.losses != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
+        # Do not report a lost quota alone, because each claim gets its own quota anyway.
+        if response and response.losses != Losses().add([Loss.QUOTA]).encode():
             report(Losses().add_encoded(response.losses, b"the source claim"))
 
     async def move(self, parent: int, name: str, new_parent: int, new_name: str) -> None:
@@ -175,7 +176,10 @@ class ControllerTree:
         await asyncio.to_thread(self._admin.set_policy, self.volume, path.encode(), policy, ino)
 
     async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
-        """Remove a tree in one step, if the path still resolves to `ino`. A grant for a directory cannot bypass the trash."""
+        """Remove a tree in one step, if the path still resolves to `ino`.
+
+        `skip_trash` is ignored if the grant covers only a directory, because such a grant may not bypass the trash.
+        """
         skip = skip_trash and not self.terms.confined
         with ignoring(*GONE, of=ClientError):
             await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)

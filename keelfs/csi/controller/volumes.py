@@ -1,7 +1,8 @@
 """Creates, expands and deletes the directories of claims.
 
-A directory is prepared in its entry of the catalog, and then moves to its path by one rename that replaces nothing. So it
-appears with its owner, data and quota, and it never takes the place of another directory. Each step can be repeated.
+A claim's directory is first prepared inside its catalog entry (catalog.py). One rename, which never replaces an existing
+directory, then moves it to its final path. So the directory appears there complete with its owner, data and quota. Each step is
+idempotent.
 
 A read-only claim of a snapshot in the same class directory gets no directory and no quota: it mounts the snapshot directly.
 """
@@ -66,7 +67,7 @@ class VolumeRequest:
     path: str  # below the directory of the class
     capacity: Capacity
     source: CsiHandle | None
-    claim: str  # NAMESPACE/NAME; "" if the provisioner does not pass them
+    claim: str  # NAMESPACE/NAME of the claim; "" if the provisioner does not pass them
     read_only: bool  # whether all its access modes are read-only
 
     @property
@@ -126,7 +127,10 @@ async def create(secret: Secret, request: VolumeRequest) -> Created:
 
 
 async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
-    """Raise the quota if necessary, and return it. A default limit of inodes grows with it. Raises ClientError."""
+    """Raise a claim's quota if necessary, and return the quota in bytes. Raises ClientError.
+
+    The inode limit grows with the quota, unless it differs from the default.
+    """
     async with open_tree(secret, handle.volume, handle.directory) as tree:
         entry, ino = await catalog.require_entry(tree, handle)
         assert tree is not None
@@ -190,7 +194,8 @@ async def _snapshot_to_mount(tree: ControllerTree, request: VolumeRequest) -> Ca
 async def _prepare(tree: ControllerTree, request: VolumeRequest, entry: CatalogEntry) -> None:
     parameters, staged = request.parameters, await tree.child(entry.ino, DATA)
     if staged is None and await tree.xattr(entry.ino, DATA_INODE):
-        return  # it was published; an empty directory must not replace it
+        # The directory has already been moved to its final path. If it is gone, an empty directory must not take its place.
+        return
     if staged is None and await tree.find(entry.path):
         raise _occupied(entry)  # fail before the clone, which may take long
     if request.source is None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-NAME: Final = "keelfs-meta"  # of the StatefulSet, its Secret, and the Service for any pod that is ready
+# The name of the StatefulSet, of its Secret, and of the Service that routes to any ready pod.
+NAME: Final = "keelfs-meta"
 CLIENT_PORT, ADMIN_PORT, PEER_PORT = 7420, 7421, 7422
 
 
 def pod(number: int) -> str:
-    """The name of a metadata pod, which is also that of its node and of its own Service."""
+    """Return the name of a metadata pod. The pod's KeelFS node and the pod's own Service have the same name."""
     return f"{NAME}-{number}"
 
 

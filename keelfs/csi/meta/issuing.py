@@ -38,7 +38,11 @@ class WantedSecrets:
 
     @property
     def secrets(self) -> list[str]:
-        """The Secrets' names in writing order: an interrupted run must not leave the nodes' Secret without the CA's."""
+        """The names of the Secrets, in the order in which to write them.
+
+        The CA's Secret comes first. If an interrupted run left only the nodes' Secret, the next run would assume that the
+        administrator supplies the certificates.
+        """
         return [CA, addresses.NAME, *self.identities]
 
 

@@ -1,10 +1,10 @@
 """Initializes the empty disk of a metadata pod as a node of the cluster, before its server starts.
 
 - A pod with an empty disk joins the cluster, and replaces any member with the same name, which must have lost its disk.
-- Only the first pod creates a cluster, and only while there is no record of a cluster. Otherwise a pod that lost its disk
-  during an outage of the others would start a second, empty cluster.
-- The record is lost with Kubernetes, but the backups are not. So the first pod also creates no cluster unless the stores
-  answer and have no backups. It restores them if the chart's values ask for that (backups.py).
+- Only the first pod creates a cluster, and only while there is no *record* of a cluster (the ConfigMap keelfs-cluster).
+  Otherwise a pod that lost its disk during an outage of the other pods would start a second, empty cluster.
+- If the Kubernetes cluster is lost, so is the record, but the backups survive. So the first pod creates a cluster only if the
+  object stores are reachable and hold no backups. It restores the backups if the chart's values ask for that (backups.py).
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
     `others` is an admin address of the cluster. `first` is None for all pods but the first. Raises ClientError.
     """
     unfinished = data.with_name(f"{data.name}.joining")
-    if unfinished.exists():  # no server has run on this directory
+    # An earlier attempt was interrupted. No server has run on this directory, so it is safe to start over.
+    if unfinished.exists():
         shutil.rmtree(data, ignore_errors=True)
         _set_marker(unfinished, present=False)
     if node_directory.is_node(data):
@@ -95,7 +96,7 @@ def _require_empty(data: Path) -> None:
 
 
 def _set_marker(path: Path, *, present: bool) -> None:
-    """Create or remove a marker file durably.
+    """Durably create or remove the file that marks a data directory as unfinished.
 
     If a removed marker reappeared after a power loss, `prepare` would delete the node's data.
     """

@@ -29,7 +29,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import CertificateError
 
-RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py
+RECORD: Final = "keelfs-cluster"  # the ConfigMap that records that a cluster exists; see membership.py
 _CHANGEABLE: Final = ("backup_interval_s", "backup_count")
 _WAIT_S: Final = 300.0
 _STORE_ADVICE: Final = (
@@ -58,7 +58,8 @@ async def set_up(
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
         if volume and await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
-            await asyncio.to_thread(_make_stores, backup.stores, volume)  # the first pod waits until it can list them
+            # Create the stores now, because the first pod creates no cluster until it can list them.
+            await asyncio.to_thread(_make_stores, backup.stores, volume)
         with (
             secret.Secret.parse(secrets[issuing.ADMIN]).files() as tls,
             closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
@@ -138,7 +139,8 @@ async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> N
         raise ClientError(
             f"the cluster has {existing} Raft groups, but the pods have ports for {count}; set meta.groups={existing}"
         )
-    # An old pod could not serve a new group, and the new pods would wait for that group before they become ready.
+    # Wait until the StatefulSet's rollout has finished. An old pod could not serve a new group, and the new pods would wait for
+    # that group before they become ready.
     deadline_s = time.monotonic() + _WAIT_S
     while existing < count and not _is_updated(await kubernetes.get(api.STATEFUL_SET, addresses.NAME, kubernetes.namespace)):
         if time.monotonic() > deadline_s:
@@ -162,7 +164,8 @@ def _is_updated(stateful_set: api.Json | None) -> bool:
 def _finalize(cluster: AdminClient) -> None:
     """Finalize the format, and retry while the cluster is busy.
 
-    Creating the first volume also finalizes it, but not while a pod has joined whose server has not started yet.
+    Creating the first volume normally finalizes the format too. But it does not if a pod has joined the cluster and has not
+    started its server yet.
     """
     call_with_retries(cluster.finalize, _WAIT_S, errno=errno.EBUSY, on_retry=lambda error: say(f"waiting: {error}"))
 

@@ -61,7 +61,8 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
     mode, attributes = access_mode(request.volume_capability), VolumeAttributes.parse(request.volume_context)
     sharing = host.settings.for_mount(attributes.mount_attributes()).mount_sharing
-    if in_snapshot(attributes.path):  # once the directory is removed, its snapshot can only be mounted directly
+    # A snapshot needs its own mount: once its directory is removed, a shared mount can no longer reach it.
+    if in_snapshot(attributes.path):
         sharing = "claim"
     settings = {**attributes.mount_attributes(), "mountSharing": sharing}
     options = host.settings.options(request.volume_capability.mount.mount_flags).words

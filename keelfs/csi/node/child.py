@@ -1,8 +1,8 @@
 """System calls that can block on a mount. This file runs as a program, once for each call (child_calls.py).
 
-A process that holds a FUSE descriptor must not wait for that mount, because it could then not even exit. This program holds
-none. It runs as root on a file system that tenants control, so it follows no symbolic link below `root`. It imports only the
-standard library, to start fast.
+The node plugin holds the mounts' FUSE descriptors. It must not wait for one of these mounts, because it could then not even
+exit. This program holds no FUSE descriptor, so it may wait. It runs as root on a file system that tenants control, so it
+follows no symbolic link below `root`. It imports only the standard library, to start fast.
 
     python child.py CALL ARGUMENTS      ARGUMENTS is a JSON list; stdout gets {"result": ...} or {"errno": ..., "error": ...}
 """
@@ -52,7 +52,7 @@ def remove(target: str) -> None:
 
 
 def usage(root: str, path: str) -> list[int]:
-    """Total, used and available bytes, then the same for inodes."""
+    """Return [total, used, available] in bytes, followed by the same three numbers for inodes."""
     stats = os.fstatvfs(_open(root, path, os.O_PATH))
     blocks = (stats.f_blocks, stats.f_blocks - stats.f_bfree, stats.f_bavail)
     return [*(count * stats.f_frsize for count in blocks), stats.f_files, stats.f_files - stats.f_ffree, stats.f_ffree]
@@ -61,7 +61,7 @@ def usage(root: str, path: str) -> list[int]:
 def set_group(root: str, path: str, group: int, replace: bool) -> None:
     """Change a directory's group, and set the setgid bit so that new files inherit it.
 
-    Unless `replace` is set, a directory that already has another group than root's is left unchanged.
+    If the directory already belongs to a different group, other than root's, it is changed only with `replace`.
     """
     directory = _open(root, path, os.O_RDONLY | os.O_DIRECTORY)
     info = os.fstat(directory)
@@ -113,8 +113,8 @@ def _cache(file: int, info: os.stat_result) -> int:
 def _fetch(file: int, size: int) -> bool:
     """Ask the mount to load a large file into its cache, as `keelfs warmup` does.
 
-    Returns False if the mount cannot, and the caller then reads the file. Small files are always read, which makes the mount
-    prefetch their directory.
+    Returns False if the mount cannot do that, and the caller then reads the file instead. Small files are always read instead,
+    because reading makes the mount prefetch the rest of their directory.
     """
     from concurrent.futures import ThreadPoolExecutor  # here: the other calls start faster without it
 

@@ -78,8 +78,8 @@ class Cluster:
 
     async def create_pod(self, pod: Json) -> str:
         """Create a pod unless it exists, and return its UID."""
-        # `kubectl drain` refuses pods without a controller. A Node that registers again has another UID, and Kubernetes
-        # deletes the pods that name the old one.
+        # Make the Node the pod's controller, because `kubectl drain` refuses pods without one. Fetch the Node's UID each time:
+        # a Node that registers again gets a new UID, and Kubernetes deletes the pods that name the old UID.
         owner = {"apiVersion": "v1", "kind": "Node", "name": self._node_name, "uid": (await self.node())["uid"]}
         metadata = pod["metadata"] | {"ownerReferences": [owner | {"controller": True}]}
         try:

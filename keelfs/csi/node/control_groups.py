@@ -1,7 +1,8 @@
 """The control groups that the kubelet has made for a pod, in cgroup v1 or v2, with the cgroupfs or the systemd driver.
 
-Kubernetes derives a pod's CPU weight from its request, and refuses or evicts pods when the requests exceed the node. A mount
-needs a high weight on exactly those nodes. So it requests nothing, and the node plugin sets the weight.
+Kubernetes derives a pod's CPU weight from its CPU request, and refuses or evicts pods when the requests exceed the node's
+capacity. But a full node is exactly where a mount needs a high weight. So a mount pod requests no CPU, and the node plugin sets
+its weight directly.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class PodGroup:
 
     def __init__(self, root: Path, uid: str) -> None:
         self._cpu_root, self._memory_root = (root / name if os.path.isdir(root / name) else root for name in ("cpu", "memory"))
-        self._name = f"*pod{re.sub('[^0-9a-f]', '?', uid)}*" if uid else ""  # systemd writes _ for -
+        self._name = f"*pod{re.sub('[^0-9a-f]', '?', uid)}*" if uid else ""  # the systemd driver turns "-" into "_"
         self._path: Path | None = None  # relative to both roots
 
     def raise_weight(self) -> bool:

@@ -26,7 +26,8 @@ _log = get_logger(__name__)
 async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = "", pod_uid: str = "") -> AsyncIterator[None]:
     """Serve PLUGIN_DIR/csi.sock while the context is open. Raises ClientError.
 
-    Startup does not need the API server. The spare FUSE descriptors have been fetched when the context is entered.
+    Startup does not need the API server. Before the context is entered, the plugin fetches a spare copy of each running mount's
+    FUSE descriptor (state_dir.py).
 
     `topology_keys` are the labels that describe the node's location. `metrics` is passed to `serving`. `pod_uid` is the UID of
     the node plugin's own pod.
@@ -42,7 +43,7 @@ async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = 
         raise ClientError(f"cannot use {error.filename}: {error.strerror}; run the CSI node plugin as root") from error
 
     async def keep_weight() -> None:
-        own_group.raise_weight()  # systemd resets it when it reloads
+        own_group.raise_weight()  # repeated, because systemd resets the CPU weight when it reloads
 
     jobs: list[tuple[Callable[[], Awaitable[None]], float]] = [
         (host.read_settings, times.settings_s),

@@ -1,4 +1,7 @@
-"""One mount of the node, from mount(2) to the removal of its directory. A task reconciles it with its record.
+"""One mount of the node, from mount(2) to the removal of its directory.
+
+A background task reconciles the mount with its saved record. The *spare* is the plugin's copy of the mount's FUSE descriptor
+(state_dir.py). The mount's files are:
 
     PLUGIN_DIR/mounts/ID/record.json
     PLUGIN_DIR/mounts/ID/mnt            the mount; application pods get binds of it
@@ -43,7 +46,7 @@ if TYPE_CHECKING:
 
 RECORD: Final = "record.json"
 _TICK_S: Final = 0.5
-_BUSY_TICK_S: Final = 0.1  # while a call or a program waits
+_BUSY_TICK_S: Final = 0.1  # used while a CSI call or a program waits for the mount
 _AFTER_ERROR_S: Final = 2.0
 _PROBE_S: Final = 2.0
 _RECREATED: Final = (
@@ -56,7 +59,7 @@ _log = get_logger(__name__)
 
 
 class NodeMount:
-    """One mount on this node. `credentials` is None if the key directory has lost them."""
+    """One mount on this node. `credentials` is None if its Secret is missing from the key directory."""
 
     def __init__(self, host: Host, home: Path, record: NodeMountRecord) -> None:
         self.record = record
@@ -74,7 +77,7 @@ class NodeMount:
         self._desired_pod: tuple[object, Json, str] | None = None
         self._probe: ChildCall | None = None
         self._error = ""
-        self._served_s = self._used_s = time.monotonic()  # when it last served, and last had a volume
+        self._served_s = self._used_s = time.monotonic()  # when the mount last served, and when it last had a volume
         self._reports_due_s: dict[str, float] = {}
 
     def save(self) -> None:
@@ -161,7 +164,7 @@ class NodeMount:
                     pause_s = _AFTER_ERROR_S
                 try:
                     await self._report_problems()
-                except Exception:  # a mount without its task would be removed as a leftover
+                except Exception:  # Keep this task alive. Otherwise the mount would be removed as a leftover.
                     _log.exception("cannot report the problem of a mount", mount=self.home.name)
                 await asyncio.sleep(pause_s)
         finally:
@@ -197,7 +200,8 @@ class NodeMount:
         """Whether the connection to the kernel is closed, so that no pod can take it over."""
         if self._state.has_spare:
             return self._state.is_disconnected
-        if self._probe is None or self._probe.has_ended:  # a probe cannot exit until the mount answers it
+        # A probe process cannot exit until the mount answers it, so run only one at a time.
+        if self._probe is None or self._probe.has_ended:
             self._probe = ChildCall(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
         try:
             await self._probe.result()
@@ -223,7 +227,10 @@ class NodeMount:
         self._mounted, self._must_rebind = mount_table.mounted_at(self.mountpoint), True
 
     async def _rebind(self) -> None:
-        """Bind the new mount on top of the dead mount's binds, because only such a mount propagates to running containers."""
+        """Bind the new mount on top of each bind of the dead mount.
+
+        The dead binds stay underneath, because only a mount on top of them propagates to running containers.
+        """
         targets = [(staged, target) for staged in self.record.volumes.values() for target in staged.targets]
         dead = [(staged, target) for staged, target in targets if mount_table.mounted_at(target) and not self.is_bound(target)]
         self._must_rebind = False
@@ -262,7 +269,8 @@ class NodeMount:
         The mount is unmounted while a pod serves it, and is removed once that pod has stored all data.
         """
         has_holder, state = self._state.has_holder(), self._state.status().state
-        # The token is not renewed any more. Once it has expired, no pod can store anything.
+        # Wait for room on the node only as long as the token lasts. It is no longer renewed, and no pod can store anything once
+        # it has expired.
         awaits_capacity = (
             self._pods.has_failure(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
         )

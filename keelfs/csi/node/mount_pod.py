@@ -33,7 +33,7 @@ _STATE: Final = "/state"
 _CACHE: Final = "/cache"
 _KEY: Final = "/key"
 _CACHE_GROUP: Final = 65532
-#: A pod that is deleted asks for a successor, and serves for this long while it waits.
+#: A pod that is being deleted asks for a successor, and keeps serving for up to this long while it waits.
 _LEAVING_S: Final = 120
 _STORING_S: Final = 60
 _LEAVE: Final = f"echo ${NAME_VARIABLE} >>{_STATE}/{LEAVING}; sleep {_LEAVING_S}"
@@ -74,7 +74,8 @@ def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, st
     volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
     annotations = {MOUNT_VOLUME: record.volume, MOUNT_PATH: record.path, MOUNT_HANDLE: record.handle}
     annotations[MOUNT_SHARING] = record.settings.get("mountSharing", "claim")
-    annotations["cluster-autoscaler.kubernetes.io/daemonset-pod"] = "true"  # it does not keep an idle node alive
+    # Do not let a mount pod keep the autoscaler from removing an idle node.
+    annotations["cluster-autoscaler.kubernetes.io/daemonset-pod"] = "true"
     container = {
         "name": _CONTAINER,
         "image": settings.mount_image,
@@ -102,12 +103,14 @@ def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, st
             "annotations": {key: value for key, value in annotations.items() if value or key == MOUNT_PATH},
         },
         "spec": {
-            # With nodeName, the kubelet of a full node would reject the pod. The scheduler gives it the next free slot.
+            # Use affinity, so that on a full node the scheduler gives the pod the next free slot. With nodeName, the kubelet
+            # would reject the pod.
             "affinity": {
                 "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [this_node]}}
             },
-            "hostPID": True,  # the mount reads its callers' groups in /proc, and releases those that are being killed
-            "restartPolicy": "OnFailure",  # the kubelet restarts it while the driver is down
+            # The mount needs /proc to read its callers' groups, and to unblock callers that are being killed.
+            "hostPID": True,
+            "restartPolicy": "OnFailure",  # so that the kubelet restarts the mount even if the driver is down
             "priorityClassName": host.settings.priority_class_name,
             "tolerations": [{"operator": "Exists"}],
             "terminationGracePeriodSeconds": _LEAVING_S + _STORING_S,
@@ -148,8 +151,8 @@ def _arguments(record: NodeMountRecord, secret: Secret, settings: MountSettings)
     size = "0" if settings.cache == "none" else settings.cache_size
     cache = [f"--cache-dir={_CACHE}", *([f"--cache-size={quantity(size)}"] if size else [])]
     command = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
-    # With passthrough, the next pod must find the backing files that programs have open. Only a host path is both persistent
-    # and local.
+    # Allow passthrough only with a hostPath cache. The next pod must find the backing files that programs have open, and no
+    # other kind of cache is both persistent and local.
     options = [word for word in record.options if settings.cache.startswith("hostPath:") or not word.startswith("passthrough=")]
     return [*command, *access, *cache, *CsiMountOptions.parse(options).arguments()]
 
@@ -199,7 +202,7 @@ def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
 
 
 def needs_replacement(pod: Json) -> bool:
-    """Whether the pod will never serve again, or not before the kubelet's back-off has passed."""
+    """Whether the pod has stopped serving for good, or at least until the kubelet's restart back-off has passed."""
     state = _container(pod).get("state", {})
     return (
         "deletionTimestamp" in pod["metadata"]

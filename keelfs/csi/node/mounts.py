@@ -87,7 +87,7 @@ class Mounts:
         self._tasks[mount].add_done_callback(lambda _: self._tasks.pop(mount))
 
     async def renew_tokens(self) -> None:
-        """Sign new tokens, with the current Secrets where the driver may read them."""
+        """Sign a new token for each mount, after rereading the mount's Secret if the driver has access to it."""
         secret_cache: _Secrets = {}
         self._secret_names = {
             key: name for key, name in self._secret_names.items() if key in {mount.record.key for mount in self}

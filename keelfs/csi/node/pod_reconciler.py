@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 _RESTART_S: Final = 5.0
 _POLL_MAX_S: Final = 10.0
 _UPGRADE_POLL_MAX_S: Final = 300.0  # while an older pod serves
-#: The delay between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and meanwhile other pods
-#: may get the slot.
+#: The delay before the placeholder pod is deleted again. One deletion may not suffice: the scheduler retries our pod only after
+#: up to 10 s, and meanwhile another pod may take the free slot.
 _PLACEHOLDER_RETRY: Final = RetryPolicy(7.5, 3600.0)
 _RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
 _UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # used while an older pod serves, because each attempt blocks programs
@@ -45,10 +45,10 @@ _log = get_logger(__name__)
 class _NewestPod:
     """What the reconciler knows about the newest pod. Times are monotonic."""
 
-    held_s: float  # when it last held the mount, or was created
-    exists: bool = True  # False: the request that creates it has failed
-    next_poll_s: float = 0.0  # when to read its status again
-    placeholder_s: float = 0.0  # when to delete the placeholder for it again
+    held_s: float  # when the pod was last seen as the mount's holder, or else when it was created
+    exists: bool = True  # False if the request to create the pod has failed
+    next_poll_s: float = 0.0  # when to read the pod's status again
+    placeholder_s: float = 0.0  # the earliest time at which the placeholder pod may be deleted again
     slots_freed: int = 0
     oom_kills: int | None = None  # None until the first check; the previous plugin process reported earlier kills
 
@@ -115,7 +115,10 @@ class PodReconciler:
         await self._delete(self._record.earlier_pods)
 
     async def _keep_weights(self, holder: str) -> None:
-        """Raise the pods' CPU weight, which systemd may reset. An earlier pod needs it too while its successor waits."""
+        """Raise the CPU weight of the newest pod and of the holder's pod, because systemd may have reset it.
+
+        The two differ while an earlier pod serves and its successor waits.
+        """
         if holder and holder not in self._groups and holder in (self._record.pod, *self._record.earlier_pods):
             pod = await self._host.cluster.mount_pod(holder)
             self._groups[holder] = PodGroup(self._host.cgroup_root, pod["metadata"]["uid"]) if pod else None
@@ -160,7 +163,8 @@ class PodReconciler:
         if self._failures and now_s < self._created_s + retry.delay_s(self._failures):
             return False
         self._failures, self._created_s = self._failures + 1, now_s
-        if self._newest.exists:  # otherwise the last request may have taken effect after all, so keep its name
+        # After a failed create request, reuse the pod's name, because that request may have taken effect after all.
+        if self._newest.exists:
             record.earlier_pods += [record.pod] if record.pod else []
             record.pod = f"keelfs-mount-{self._state.path.parent.name}-{secrets.token_hex(3)}"
         record.pod_digest, record.pod_uid, self._newest.exists = desired_digest, "", False

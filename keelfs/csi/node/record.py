@@ -1,6 +1,6 @@
 """The persistent record of a mount, which survives restarts of the CSI node plugin.
 
-It is written before the step that it describes.
+The record is written ahead: each step is saved before it is carried out.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class NodeMountRecord(BaseModel):
     owner: str  # determines the UID and the cache; unlike `key`, it survives a change of the Secret where possible
     volume: str
     path: str
-    handle: str  # the ID of its only volume; empty if the mount is shared
+    handle: str  # the ID of the mount's only CSI volume; empty if the mount is shared
     settings: dict[str, str]  # MountSettings of the class
     options: list[str]
-    attached: tuple[str, ...] = ()  # volumes that its token covers too
+    attached: tuple[str, ...] = ()  # attached KeelFS volumes, which the mount's token also covers
     squashed: bool = False
     volumes: dict[str, StagedVolume] = {}  # by volume ID. Without any, the mount is torn down
-    served: bool = False  # it has served requests, so it may hold data
-    pod: str = ""  # the mount pod that should serve it
+    served: bool = False  # the mount has served requests, so it may hold unsaved data
+    pod: str = ""  # the mount pod that should serve this mount
     pod_uid: str = ""
     pod_digest: str = ""
-    earlier_pods: list[str] = []  # not deleted yet
+    earlier_pods: list[str] = []  # previous mount pods that have not been deleted yet
 
     @property
     def user(self) -> int:
@@ -65,7 +65,7 @@ class NodeMountRecord(BaseModel):
 
     @property
     def cache_name(self) -> str:
-        """The mount's own directory in a cache on the node or in a claim."""
+        """The name of the mount's subdirectory in a hostPath or PVC cache."""
         return f"mount-{self.owner}"
 
     def directory_of(self, staged: StagedVolume) -> tuple[str, str]:
@@ -79,7 +79,9 @@ def digest(*values: object) -> str:
 
 
 def write_private(path: Path, text: str, user: int = -1) -> None:
-    """Replace a file that only root and `user` can read. It need not survive a loss of power, because no mount does."""
+    """Atomically replace a file that only root and `user` can read. There is no fsync, because no mount survives a
+    power loss.
+    """
     draft = path.with_suffix(".draft")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
         os.fchown(file.fileno(), user, user)

@@ -60,7 +60,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._topology_keys = topology_keys
         self._calls = OneAtATime()
         self._binding: set[str] = set()
-        # For volumes that are not ready: when staging last returned; inf while it runs.
+        # For each volume that is not ready: when its last NodeStageVolume call returned, or infinity while one is running.
         self._last_call_s: dict[str, float] = {}
         self._usages: dict[str, tuple[float, ChildCall]] = {}
 
@@ -195,7 +195,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         staged = mount.record.volumes[request.volume_id] if mount else None
         if mount is None or staged is None or not staged.ready or staged.staging_path != request.staging_target_path:
             raise CsiError(StatusCode.FAILED_PRECONDITION, "the volume is not staged at staging_target_path; stage it first")
-        if "volume" in request.volume_context:  # the kubelet stages only the first of two volumes with one handle
+        # If two PersistentVolumes have the same handle, the kubelet stages only the first. Without this check, the pods of the
+        # second would get the wrong directory.
+        if "volume" in request.volume_context:
             _require_same_directory(mount.record, staged, VolumeAttributes.parse(request.volume_context))
         if mounted_at(path) and (path not in staged.targets or staged.targets[path].read_only != target.read_only):
             raise CsiError(StatusCode.ALREADY_EXISTS, f"{path} holds another volume, or this one with other options")
@@ -229,7 +231,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         try:
             await ChildCall(child.remove, path).result()
         except ClientError as error:
-            if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # these mean that the driver did not create it
+            if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # these mean that the driver did not create the path
                 raise ClientError(f"cannot unmount {path}: {error}", exit_code=error.exit_code) from error
         if (mount := self._mounts.of(volume_id)) is not None:
             mount.record.volumes[volume_id].targets.pop(path, None)
@@ -266,7 +268,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return response
 
     def _usage(self, volume_id: str, mount: NodeMount, staged: StagedVolume) -> ChildCall:
-        """Return the call that reads a volume's usage. Its pods share the call, so a hung mount blocks only one process."""
+        """Return the child process call that reads a volume's usage.
+
+        All pods of the volume share one call, so that a hung mount blocks only one process.
+        """
         began_s, call = self._usages.get(volume_id, (0.0, None))
         if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
             call = ChildCall(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
@@ -301,7 +306,7 @@ def _require_same_directory(record: NodeMountRecord, staged: StagedVolume, attri
 
 
 async def _apply_fs_group(mount: NodeMount, staged: StagedVolume, group: int) -> None:
-    """Apply fsGroup to the volume's top directory only. If several nodes share it, the first group wins."""
+    """Apply fsGroup to the volume's top directory only. For a ReadWriteMany volume, the first group that is set stays."""
     try:
         replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
         await ChildCall(child.set_group, mount.mountpoint, staged.path, group, replace).result()

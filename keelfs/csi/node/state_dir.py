@@ -1,6 +1,10 @@
-"""The directory that a mount pod shares with the CSI node plugin, and the spare FUSE descriptor that is served there.
+"""The directory that a mount pod shares with the CSI node plugin.
 
-The pod can put anything into it. So files are written outside and renamed into it, and no link in it is followed.
+The plugin keeps a *spare*, a copy of the mount's FUSE descriptor, so that the mount survives the death of its pod. A new pod
+fetches the spare from a socket in this directory.
+
+The pod can put anything into the directory. So the plugin writes files elsewhere and renames them into place, and follows no
+symbolic link there.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from keelfs.fuseclient.takeover.status import HolderStatus, read_status
 TOKEN: Final = "token"
 CA: Final = "ca.crt"
 STORE_KEYS: Final = "store-keys"
-LEAVING: Final = "leaving"  # a pod that is being deleted adds its name
+LEAVING: Final = "leaving"  # the file to which a pod that is being deleted appends its name
 _LEAVING_BYTES: Final = 4096
 
 

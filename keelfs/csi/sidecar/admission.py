@@ -28,8 +28,9 @@ class _LookupFailed(ClientError):
 async def review(api: Api, request: Json, template: injection.Template) -> Json:
     """Return the response to an AdmissionReview request.
 
-    If a claim cannot be looked up, a pod that asks for sidecars by its own label is refused, and its controller tries again.
-    Other pods may have nothing to do with KeelFS, and get only a warning."""
+    If a claim cannot be looked up, the response depends on the pod. A pod whose own label asks for sidecars is refused, and its
+    controller tries again. Any other pod may have nothing to do with KeelFS, so it is admitted with a warning.
+    """
     pod, response = request["object"], {"uid": request["uid"], "allowed": True}
     label = (pod["metadata"].get("labels") or {}).get(layout.SIDECAR_LABEL)
     if request["operation"] != "CREATE" or request["kind"]["kind"] != "Pod" or label == "false":

@@ -1,7 +1,8 @@
 """The webhook's HTTPS certificate. The replicas share it through a Secret, renew it, and make the API server trust it.
 
-The certificate is self-signed, and the webhook's configuration trusts both the current and the previous one. A replica presents
-a new certificate only one refresh after it became trusted, so that no request fails.
+The certificate is self-signed, and the webhook's configuration trusts both the current and the previous one. After a replica
+adds a new certificate to that configuration, it waits until the next refresh before presenting the certificate, so that no
+request fails.
 """
 
 from __future__ import annotations

@@ -121,8 +121,8 @@ def _redirect(mount: Json, is_read_only: bool) -> None:
     key = "subPathExpr" if mount.get("subPathExpr") else "subPath"
     mount[key] = f"{MOUNTPOINT}/{mount[key]}" if mount.get(key) else MOUNTPOINT
     mount["name"] = own_name("data", mount["name"])
-    # Propagation lets the container see the replacement of a lost mount. But a propagated mount ignores the volumeMount's
-    # readOnly, so skip it where only that flag prevents writes.
+    # With propagation, the container sees the new mount that replaces a lost one. But a propagated mount ignores the
+    # volumeMount's readOnly flag. So do not enable propagation if only that flag prevents writes.
     if (is_read_only or not mount.get("readOnly")) and not mount.get("recursiveReadOnly"):
         mount.setdefault("mountPropagation", "HostToContainer")
 
@@ -131,13 +131,15 @@ def _volumes(volume: str, secret: str, read_only: bool) -> list[Json]:
     keys = {key: key for key in (layout.ARGUMENTS, layout.OPTIONS, layout.CA)}
     keys[layout.READ_ONLY_TOKEN if read_only else layout.TOKEN] = layout.TOKEN
     items = [{"key": key, "path": path} for key, path in keys.items()]
-    # Only an encrypted volume has a key. The required item makes the kubelet wait until the Secret exists.
+    # Only an encrypted volume has a key, so that item is optional. OPTIONS is added as a required item, which makes the kubelet
+    # wait until the Secret exists.
     key_sources = [
         {"secret": {"name": secret, "items": [{"key": key, "path": key}], "optional": key == VOLUME_KEY}}
         for key in (layout.OPTIONS, VOLUME_KEY)
     ]
     sources: dict[str, Json] = {
-        # In memory, because the kubelet unmounts such a volume first. Otherwise it would delete the files of a live mount.
+        # Use a memory-backed emptyDir, which the kubelet unmounts before it cleans up. With one on disk, the kubelet would
+        # delete the files of a live mount.
         "data": {"emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
         "state": {"emptyDir": {}},
         "cache": {"emptyDir": {}},
@@ -172,7 +174,10 @@ def _prepare_container(volumes: Sequence[str], template: Template, sizing: Sizin
 def _file_system_container(
     volume: str, claim_settings: MountSettings, template: Template, read_only: bool, sizing: Sizing
 ) -> Json:
-    """The container that serves a claim. Its URL comes from the Secret, because the claim may not be bound yet."""
+    """Return the container that serves a claim.
+
+    The container reads the volume's URL from the Secret when it starts, because the claim may not be bound yet.
+    """
     overrides = {
         key: value for layer in (template.defaults, claim_settings.mount_attributes()) for key, value in layer.items() if value
     }

@@ -20,8 +20,8 @@ MOUNTER: Final = "keelfs-mounter"
 CONTAINERS: Final = (PREPARE, MOUNTER, "keelfs-fs-")
 
 SECRET_TYPE: Final = f"{PREFIX}token"
-#: The keys of such a Secret. `arguments` holds the arguments of `keelfs mount`, separated by spaces, and `options` holds the
-#: mountOptions, separated by commas.
+#: The keys of a sidecar's Secret. `arguments` holds the arguments of `keelfs mount`, separated by spaces, and `options` holds
+#: the mountOptions, separated by commas.
 ARGUMENTS, OPTIONS, CA, TOKEN, READ_ONLY_TOKEN = "arguments", "options", "ca.crt", "token", "read-only-token"
 
 USER: Final = 65532  # the UID and GID of the unprivileged containers

@@ -1,6 +1,9 @@
-"""The privileged sidecar. It mounts, keeps a spare descriptor of each mount, and unmounts. It uses no network.
+"""The privileged sidecar, which mounts and unmounts the claims of a pod.
 
-It never accesses a mount, because that could deadlock. It does not trust the state directories or the Secrets.
+It also keeps a *spare*, a copy of each mount's FUSE descriptor, for the unprivileged container that serves the mount.
+
+The mounter uses no network, and does not trust the state directories or the Secrets. It never accesses a mount, because that
+could deadlock.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.status import STATUS_FILE, HolderState, read_status
 
-#: How long programs wait for a mount that has no holder before they get errors. The kubelet may be among them, and it restarts
-#: no container of the pod while it waits.
+#: How long programs may block on a mount without a holder before they get errors. The limit is needed because the kubelet
+#: itself may block on the mount, and then restarts none of the pod's containers.
 ABANDONED_S: Final = 120.0
 _STEP_S: Final = 0.1
 _IDLE_STEP_S: Final = 0.5
@@ -47,7 +50,10 @@ class ClaimMount:
         self._clock = clock
 
     def run(self, stop: threading.Event) -> bool:
-        """Keep the claim mounted until `stop`. Returns whether all data is stored then. Raises ClientError and OSError."""
+        """Keep the claim mounted until `stop` is set, and then unmount it.
+
+        Returns whether all data has been stored. Raises ClientError and OSError.
+        """
         with descriptors.listen(self._paths.state / descriptors.SPARE_SOCKET, owner=(layout.USER, layout.USER)) as listener:
             mount = self._adopt() or self._mount()
             while not self._serve_spare(mount, listener, stop):
@@ -71,7 +77,8 @@ class ClaimMount:
     def _mount(self) -> kernel_mount.KernelMount:
         """Mount the claim.
 
-        A lost mount is left underneath, because containers have binds of it, and only a mount on top of it propagates to them.
+        A lost mount is left underneath the new one. Containers have binds of the lost mount, and the new mount propagates to
+        them only if it is stacked on top.
         """
         if mount_table.mounted_at(self._path) is not None:
             if self.has_served:
@@ -102,8 +109,8 @@ class ClaimMount:
     def _wait_until_stored(self, mount: kernel_mount.KernelMount, listener: socket.socket) -> bool:
         """Wait until the holder exits, and return whether all data is stored.
 
-        The wait is needed because the file system's container gets SIGTERM as soon as this container exits. The pod's grace
-        period bounds it.
+        The wait is needed because the file system's container gets SIGTERM as soon as this container exits. The pod's
+        termination grace period limits the wait.
         """
         while self._has_holder():
             _send_fd_if_requested(listener, mount.fd, _STEP_S)
@@ -138,7 +145,7 @@ def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
 
 
 def _run_or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
-    """Run a claim's mount. After an error, exit without unmounting the other claims, which the successor adopts."""
+    """Run a claim's mount. After an error, exit the process, and leave the other claims for the restarted mounter to adopt."""
     try:
         return mount.run(stop)
     except Exception as error:

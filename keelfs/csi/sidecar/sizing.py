@@ -2,7 +2,7 @@
 
 - A Guaranteed pod stays Guaranteed, or the kubelet would give its containers no cores of their own.
 - A sidecar has a CPU limit if all other containers have one, as a ResourceQuota on `limits.cpu` demands.
-- Its CPU request grows with the application's, because a busy node divides its CPU time by requests.
+- A sidecar's CPU request grows with the application's, because a busy node divides its CPU time by requests.
 - All amounts fit the namespace's LimitRanges for containers.
 - Pod-level resources grow by those of the sidecars.
 
@@ -110,7 +110,7 @@ class Sizing:
         resources: Json = {"requests": {}, "limits": {}}
         for name, need in needs.items():
             limit = need.guaranteed if self.is_guaranteed else need.limit
-            limit = limit and max(limit, need.request)  # a class may set only the request
+            limit = limit and max(limit, need.request)  # a StorageClass may set a request above the default limit
             request, limit = self._fitted(name, limit if self.is_guaranteed else need.request, limit)
             resources["requests"][name] = _text(request, name)
             if limit:
@@ -136,7 +136,8 @@ def _confine(spec: Json) -> None:
     rest = max(0, _request(spec, _CPU) - sum(_request(container, _CPU) for container in _running(spec)))
     for container in unlimited:
         container["resources"] = resources = {"requests": {}, "limits": {}} | (container.get("resources") or {})
-        resources["requests"].setdefault(_CPU, _text(rest // len(unlimited), _CPU))  # it would default to the limit
+        # Set a request too, because it would otherwise default to the limit.
+        resources["requests"].setdefault(_CPU, _text(rest // len(unlimited), _CPU))
         resources["limits"][_CPU] = _text(limit, _CPU)
 
 
@@ -158,7 +159,10 @@ def _limit(owner: Json, name: str) -> int:
 
 
 def _request(owner: Json, name: str) -> int:
-    """The request for a resource, or else the API server's default, which some versions add only after the webhooks."""
+    """Return the request for a resource in a container or a pod's spec.
+
+    If none is set, compute the default that the API server will use. Some versions fill it in only after the webhooks have run.
+    """
     if explicit := ((owner.get("resources") or {}).get("requests") or {}).get(name):
         return _amount(explicit, name)
     limit = _limit(owner, name)

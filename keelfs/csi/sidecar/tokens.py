@@ -1,7 +1,8 @@
 """Writes the Secrets from which sidecars get their tokens, and renews them while pods use them.
 
-A tenant controls its pods, claims and Secrets, so none of them decides what a token allows. The PersistentVolume does,
-if it is bound to the claim in the pod's own namespace. The renewer never reads a Secret that it has written.
+A tenant controls its pods, claims and Secrets, so none of them may decide what a token allows. The token's rights come only
+from the PersistentVolume, which must be bound to the claim in the pod's own namespace. The renewer never reads a Secret that it
+has written.
 """
 
 from __future__ import annotations
@@ -99,7 +100,10 @@ class Renewer:
                 await asyncio.gather(self.write_due(), asyncio.sleep(_ROUND_S))
 
     def update_pods(self, pods: dict[str, SidecarPod]) -> None:
-        """Schedule the Secrets of these pods, keyed by UID. A new pod triggers a write, as its Secret may have been deleted."""
+        """Schedule the renewal of the Secrets that `pods`, keyed by UID, need.
+
+        A new pod triggers an early write, because its Secret may have been deleted.
+        """
         now_s = self._clock()
         earlier, self._schedules = self._schedules, {}
         for uid, pod in pods.items():
@@ -117,14 +121,17 @@ class Renewer:
         """
         now_s = self._clock()
         due = sorted((item for item in self._schedules.items() if item[1].due_s <= now_s), key=lambda item: -item[1].due_s)
-        due.sort(key=lambda item: item[1].failures > 0)  # failing ones must not crowd out the others
+        # Secrets that keep failing go last, so that they do not crowd out others.
+        due.sort(key=lambda item: item[1].failures > 0)
         await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_PER_ROUND]))
 
     async def _renew(self, need: NeededSecret, schedule: _Schedule) -> None:
         schedule.tried_s = now_s = self._clock()
         try:
             await _write(self._api, need, now_s, self._ttl_s)
-        except Exception as failure:  # one bad object must not stop the webhook; the message might quote a Secret
+        # One bad object must not stop the webhook. Report only the type of an unexpected error, because its message might quote
+        # a Secret.
+        except Exception as failure:
             error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
             schedule.due_s, schedule.failures = now_s + _RETRY.delay_s(schedule.failures), schedule.failures + 1
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
@@ -168,7 +175,10 @@ async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None
 
 
 def _is_bound(claim: Json, volume: Json) -> bool:
-    """Whether the claim is bound to this KeelFS volume. A claim can name any volume, but tenants cannot set `claimRef`."""
+    """Return whether the claim is bound to this KeelFS PersistentVolume.
+
+    A tenant's claim can name any volume. So this checks the volume's `claimRef`, which tenants cannot set.
+    """
     is_ours = volume["spec"].get("csi", {}).get("driver") == DRIVER
     is_bound = claim.get("status", {}).get("phase") == "Bound"
     return bool(is_ours and is_bound and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"])
@@ -182,8 +192,8 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}
-    # --key-file does not work here, because the container's user can only read a Secret with mode 0444. The command uses `<`
-    # because an argument cannot contain a space.
+    # --key-file does not work here: it refuses a world-readable file, but the container's user can read the Secret only with
+    # mode 0444. The command uses `<` because an argument cannot contain a space.
     access += [f"--key-command=cat<{layout.KEY_DIR / name}" for name in key_files]
     sign = partial(secret.token, attributes.volume, attributes.path, label, now_s, ttl_s, attached=attributes.attached)
     tokens = {

@@ -22,7 +22,9 @@ from keelfs.csi.view.survey import ClusterRecords, Survey
 
 IDLE_S: Final = 600.0
 FRESH_S: Final = 2.0
-_FRESH_FACTOR: Final = 20  # a survey is cached for this multiple of its duration, which bounds the time spent on surveys
+# A survey of the cluster (survey.py) is cached for this multiple of the time that it took. This bounds the share of time spent
+# on surveys.
+_FRESH_FACTOR: Final = 20
 _LISTING_S: Final = 10.0  # how long after the informers start a visit still waits for their first lists
 _IDLE_CHECK_S: Final = 1.0
 

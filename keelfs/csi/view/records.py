@@ -1,6 +1,7 @@
-"""The few fields of Kubernetes objects that the page needs, so that thousands of them take little memory.
+"""Compact records of Kubernetes objects, for the dashboard's Kubernetes page.
 
-Each `of` takes the object's JSON, and returns None for one that cannot concern KeelFS. Times are seconds since the epoch.
+A record keeps only the fields that the page needs, so that thousands of records take little memory. Each `of` method takes an
+object's JSON, and returns None if the object cannot concern KeelFS. Times are seconds since the epoch.
 """
 
 from __future__ import annotations
@@ -83,19 +84,19 @@ class Pod(NamedTuple):
     uid: str
     namespace: str
     name: str
-    node: str  # a mount pod has one before it is scheduled
+    node: str  # for a mount pod that is not scheduled yet, the node that it is pinned to
     phase: str
     ready: bool
     started: bool  # an application container, or an init container that is not ours, has run
-    has_volumes: bool  # the kubelet has mounted them all
+    has_volumes: bool  # the kubelet has mounted all of the pod's volumes
     created_s: float
     deadline_s: float  # the end of its grace period, if it is being deleted
     reason: str  # such as Evicted or Unschedulable
     detail: str
     claims: tuple[str, ...]
     has_sidecars: bool
-    mounted: Mounted | None  # of a mount pod
-    containers: tuple[PodContainer, ...]  # those that run KeelFS
+    mounted: Mounted | None  # set only for a mount pod
+    containers: tuple[PodContainer, ...]  # only the containers that run KeelFS
 
     @classmethod
     def of(cls, pod: Json) -> Pod | None:
@@ -158,7 +159,7 @@ class Claim(NamedTuple):
     capacity: str
     created_s: float
     deleted_s: float
-    has_node: bool  # the scheduler has chosen one for its first pod
+    has_node: bool  # the scheduler has chosen a node for the claim's first pod
     is_resizing: bool
     is_missing: bool  # the controller's last check did not find its directory
 
@@ -207,7 +208,10 @@ class PersistentVolume(NamedTuple):
 
     @property
     def mark(self) -> str:
-        """The name by which the KeelFS servers know a provisioned volume, which is its original name."""
+        """The name under which the KeelFS servers know a provisioned PersistentVolume.
+
+        This is the name that it had when it was provisioned, with which the controller has marked its directory.
+        """
         return self.handle.rpartition(":")[2]
 
     def is_served_by(self, mounted: Mounted) -> bool:

@@ -35,11 +35,11 @@ class Case:
     now_s: float
     events: Sequence[WarningEvent] = ()  # the newest first
     pod: Pod | None = None
-    node: Node | None = None  # of the pod; None if it has none, or the node is gone
-    has_driver: bool = True  # on that node
+    node: Node | None = None  # the pod's node; None if the pod is not scheduled, or the node is gone
+    has_driver: bool = True  # the CSI driver is registered on the pod's node
     volumes: Collection[str] = ()  # the names of the pod's PersistentVolumes of KeelFS
     mounts: Sequence[Pod] = ()  # the mount pods that serve the pod
-    has_predecessor: bool = False  # of a mount pod: an older one still runs
+    has_predecessor: bool = False  # for a mount pod: an older pod of the same mount is still running
     claim: Claim | None = None
     storage_class: StorageClass | None = None  # of the claim
     users: int = 0  # the number of pods that use the claim
@@ -48,7 +48,7 @@ class Case:
 
     @cached_property
     def is_starting(self) -> bool:
-        """Whether the pod waits for its volumes. A pod that has them may still wait for its image."""
+        """Whether the pod is still waiting for its volumes. False for a pod that only waits for its image."""
         pod = self.pod
         if pod is None or pod.phase != "Pending" or pod.started or pod.has_volumes or pod.deadline_s:
             return False
@@ -79,7 +79,10 @@ class Case:
         return [text for text in (*container_messages, *newest) if text and not text.startswith("back-off")]
 
     def _is_our_error(self, event: WarningEvent) -> bool:
-        """Whether an event is an error of KeelFS. FailedMount also covers Secrets, ConfigMaps and other drivers' volumes."""
+        """Return whether an event reports an error of KeelFS.
+
+        For FailedMount the message decides, because that reason also covers Secrets, ConfigMaps and other drivers' volumes.
+        """
         if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
             return event.reason in _ERRORS
         match = _VOLUME.search(event.message)
@@ -472,7 +475,10 @@ RULES: Final = (
 
 
 def diagnose(case: Case) -> Diagnosis | None:
-    """Apply the first rule that has evidence. A mount pod that has not taken over yet counts only as a pending upgrade."""
+    """Return the diagnosis of the first rule that matches, or None.
+
+    Any problem of a mount pod whose predecessor is still running is reported only as a failed upgrade.
+    """
     for rule in RULES:
         if match := rule.evidence(case):
             evidence = match if isinstance(match, str) else ""

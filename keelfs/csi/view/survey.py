@@ -36,7 +36,7 @@ class ClusterRecords(NamedTuple):
 
 @dataclass(slots=True)
 class Row(Generic[T]):
-    """A row of any table. The fields that do not apply to it keep their defaults."""
+    """A row of any of the page's tables. Fields that do not apply to that table keep their defaults."""
 
     table: str
     namespace: str
@@ -145,7 +145,10 @@ class Survey:
         return [row for row in rows if row.mentions(text)] if text else rows
 
     def _claims(self, records: ClusterRecords, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
-        """Return the rows of KeelFS claims, and of unbound claims whose class does not exist, which may be meant for KeelFS."""
+        """Return the rows of the KeelFS claims.
+
+        An unbound claim whose StorageClass does not exist is included too, because it may be meant for KeelFS.
+        """
         volumes = {volume.name: volume for volume in records.volumes}
         classes = {storage_class.name: storage_class for storage_class in records.classes}
         users = Counter((pod.namespace, name) for pod in pods if pod.phase != "Failed" for name in pod.claims)
@@ -179,7 +182,7 @@ class Survey:
 
     def _mounts(self, pods: list[Pod], claims: Iterable[Row[Claim]]) -> list[Row[Pod]]:
         by_handle = {row.volume.handle: [row] for row in claims if row.volume}
-        running: set[tuple[str, str]] = set()  # nodes and mounts
+        running: set[tuple[str, str]] = set()  # (node, mount ID) of the running mount pods
         rows = []
         for pod in sorted(pods, key=lambda pod: pod.created_s):
             assert pod.mounted is not None
@@ -213,7 +216,7 @@ class Survey:
             mount_pods = [mount_row.record for mount_row in serving.values()]
             case = self._case(record, volumes=volume_names, mounts=mount_pods)
             row = Row("pods", pod.namespace, pod.name, pod.node, record, claims=pod_claims, mounts=list(serving.values()))
-            if pod.phase != "Failed" or pod.deadline_s:  # otherwise it needs no storage any more
+            if pod.phase != "Failed" or pod.deadline_s:  # a failed pod needs no storage any more
                 for mount_row in row.mounts:
                     mount_row.pods += 1
                 row.problem = diagnose(case)
@@ -246,7 +249,7 @@ class Survey:
 
     def _events_of(self, subject: Pod | Claim, node: str) -> Sequence[WarningEvent]:
         events = self._events.get(subject.uid, ())
-        # Ignore events from other namespaces, because any tenant can write events in its own.
+        # Ignore events from other namespaces, because any tenant could forge such events in its own namespace.
         genuine = [event for event in events if event.namespace == subject.namespace]
         self._shown_events += (Row("events", subject.namespace, subject.name, node, event) for event in genuine)
         return genuine

@@ -74,7 +74,7 @@ _HEADERS: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(("copy-source", "copy-source-range", "copy-source-if-match", "copy-source-if-none-match"), ()),
     **dict.fromkeys(("copy-source-if-modified-since", "copy-source-if-unmodified-since", "mp-object-size"), ()),
     **dict.fromkeys(("bypass-governance-retention", "optional-object-attributes"), ()),
-    **dict.fromkeys(("tagging-directive", "object-annotation-directive"), ()),  # objects have neither
+    **dict.fromkeys(("tagging-directive", "object-annotation-directive"), ()),  # objects have no tags or annotations
     "metadata-directive": ("COPY", "REPLACE"),
     "acl": ("private", "bucket-owner-full-control"),
     "storage-class": ("STANDARD",),

@@ -32,7 +32,8 @@ _TRAILERS_MAX: Final = 8
 _THREAD_MIN_BYTES: Final = 128 << 10
 _SMALL_CHUNKS_MAX: Final = 1024
 _SMALL_CHUNK_BYTES: Final = 1024
-_PIECE_PARTS_MAX: Final = 1024  # otherwise a client that sends single bytes would fill the memory with objects
+# Otherwise a client that sends single bytes would fill the memory with tiny `bytes` objects.
+_PIECE_PARTS_MAX: Final = 1024
 _CHUNK: Final = re.compile(r"([0-9a-fA-F]{1,16})(?:;chunk-signature=([0-9a-f]{64}))?")
 #: x-amz-content-sha256 of aws-chunked bodies, and whether their chunks are signed.
 _CHUNKED: Final = {
@@ -68,7 +69,7 @@ _NO_VALUES: Final = (f"{CHECKSUM}algorithm", f"{CHECKSUM}mode", f"{CHECKSUM}type
 
 
 class BodyDigests:
-    """The MD5 of some data, and the checksums that these headers announce."""
+    """Computes the MD5 of some data, and any other checksums that a request's headers announce."""
 
     def __init__(self, headers: Mapping[str, str], *, sha256: bool = False) -> None:
         names = [*headers, *(name.strip().lower() for name in headers.get("x-amz-trailer", "").split(","))]

@@ -1,9 +1,10 @@
 """Maps the keys of a bucket to the files of a directory.
 
-A key that ends with a slash is a directory. Such a key exists if it was put, or if the directory is empty. The gateway creates
-the directories that a key needs, and marks them. A marked directory is removed with its last key. Unmarked directories are
-kept, because programs on mounts rely on them. A directory with its own protection is always kept, because the next key would
-recreate it without that protection.
+A key that ends with a slash is a directory. Such a key exists if a client has PUT it, or if the directory is empty.
+
+The gateway creates the parent directories that a key needs, and marks them as implicit with an extended attribute. A marked
+directory is removed with its last key. Unmarked directories are kept, because programs on mounts rely on them. A directory with
+its own protection, such as an ACL or a quota, is always kept, because the next key would recreate it without that protection.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Bucket:
         return attr if attr is not None and is_directory(attr) == key.endswith(b"/") else None
 
     async def directory_record(self, directory: Attr, *, is_empty: bool) -> ObjectRecord | None:
-        """The record of a directory; None unless it is a key."""
+        """Return a directory's S3 metadata, or None if the directory does not count as a key."""
         value = await self.tree.attribute(directory, ATTRIBUTE)
         if (not value or value.startswith(IMPLICIT)) and not is_empty:
             return None
@@ -90,7 +91,11 @@ class Bucket:
         raise FsError(errno.EAGAIN, "others keep removing the directory")
 
     async def publish(self, file: GatewayFile, key: bytes, object_record: ObjectRecord, condition: Condition) -> ObjectRecord:
-        """Give a complete file its record and its key. Returns the record that is in effect."""
+        """Store a complete file's S3 metadata, and link the file under `key`.
+
+        Returns the metadata that clients will see. An append-only grant cannot store any, so the object then gets a derived
+        ETag.
+        """
         await file.sync()
         if self.tree.may_change:
             await self.tree.set_attribute(file.attr, ATTRIBUTE, object_record.encode(file.attr))
@@ -136,7 +141,7 @@ class Bucket:
                 break
             directory, is_new = await self._subdirectory(directory, name)
             if is_new and self.tree.may_change:
-                with ignoring(errno.EEXIST):  # its own key has been put meanwhile
+                with ignoring(errno.EEXIST):  # a client has meanwhile PUT the directory itself, so it is not implicit
                     await self.tree.set_attribute(directory, ATTRIBUTE, _mark(directory), os.XATTR_CREATE)
         return directory
 
@@ -199,5 +204,6 @@ class Bucket:
                     mark = _mark(directory)
                     if await self.tree.attribute(directory, ATTRIBUTE) != mark or not is_directory(directory):
                         return
-                    await self.tree.remove_marked(parent, names[-1], ATTRIBUTE, mark)  # its key may be put meanwhile
+                    # The removal checks the mark again, because a client may PUT the directory's own key meanwhile.
+                    await self.tree.remove_marked(parent, names[-1], ATTRIBUTE, mark)
                 names = names[:-1]

@@ -28,7 +28,7 @@ class ListedKey(NamedTuple):
 
 class _Level(NamedTuple):
     directory: Attr
-    base: bytes  # its key
+    base: bytes  # the directory's key
     names: NameOrder
     start: bytes  # the walk resumes at this name
 

@@ -1,4 +1,7 @@
-"""The multipart uploads of one access key. Their parts are open unnamed files, which are lost with the gateway's session."""
+"""The multipart uploads of one access key.
+
+Each part is an open, unnamed file. So the parts are lost when the gateway's session ends.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ if TYPE_CHECKING:
     from keelfs.gateway.tree import GatewayFile
 
 UPLOADS_MAX: Final = 1000
-PARTS_MAX: Final = 100_000  # of all uploads
+PARTS_MAX: Final = 100_000  # in all uploads of an access key together
 IDLE_S: Final = 24 * 3600.0
 
 

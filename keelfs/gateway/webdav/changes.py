@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Condition, GatewayFile, Names, Tree
 
-#: A JSON object with the properties that clients have set: XML by name.
+#: The extended attribute with the WebDAV properties that clients have set: a JSON object that maps each name to its XML.
 PROPERTIES: Final = b"user.webdav"
 MEMBERS_MAX: Final = 100_000
 
@@ -61,7 +61,10 @@ async def _require_unprotected(tree: Tree, parent: Attr, name: bytes, directory:
 
 
 async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
-    """Remove the target of a copy or a move, unless a file can replace it in one step. Returns whether it existed."""
+    """Remove the target of a copy or a move, and return whether it existed.
+
+    If both the source and the target are files, the target is left in place, because it can be replaced atomically.
+    """
     if source[: len(target)] == target:
         raise FsError(errno.EPERM, "the destination holds the source")
     old = await tree.find(target)
@@ -92,8 +95,8 @@ async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace:
 async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition) -> None:
     """Move by copying the source and then removing only what was copied.
 
-    If the source changed during the copy, nothing is removed. Otherwise a retry would replace the destination with what is left
-    of the source.
+    If the source changed during the copy, nothing is removed. After a partial removal, a retry would replace the complete
+    destination with the remainder of the source.
     """
     copied = await _add_versions(tree, attr, {})
 

@@ -19,7 +19,11 @@ _RANGE: Final = re.compile(r"bytes=(?:([0-9]{1,19})-([0-9]{0,19})|-[1-9][0-9]{0,
 
 
 def _split_destination(decoded: str, **_: object) -> tuple[str, ...]:
-    """Split a Destination that WsgiDAV has decoded. With `urlparse`, a move to `a;b` or `a?b` would replace `a`."""
+    """Split a Destination URL that WsgiDAV has already percent-decoded.
+
+    This replaces WsgiDAV's use of `urlparse`, which cuts the path at `;` or `?`. A move to `a;b` or `a?b` would then replace
+    `a`.
+    """
     parts = urlsplit(quote(decoded, "/:[]"))
     return parts.scheme, parts.netloc, unquote(parts.path), "", "", ""
 

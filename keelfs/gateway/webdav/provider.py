@@ -69,7 +69,8 @@ class Provider(DAVProvider):  # type: ignore[misc]
         super().__init__()
         self.tree = tree
         self.loop = loop
-        self.patching = threading.Lock()  # all properties of a file are read and written together
+        # Serializes property changes, because each one rewrites all properties of a file.
+        self.patching = threading.Lock()
 
     def run(self, work: Coroutine[None, None, T]) -> T:
         try:
@@ -119,7 +120,7 @@ class _Resource:
         return min(max(self.attr.fields.mtime_s, 0), 1 << 37)
 
     async def _condition(self, old: Attr | None) -> None:
-        """Check If-Match and If-None-Match again at the time of the change. WsgiDAV's earlier check can race with others."""
+        """Check If-Match and If-None-Match again at the time of the change. The file may have changed since WsgiDAV's check."""
         match, none_match = self.environ.get("HTTP_IF_MATCH"), self.environ.get("HTTP_IF_NONE_MATCH")
         if match is not None and (old is None or not matches(match, derived_etag(old))):
             raise DAVError(412)
@@ -311,7 +312,10 @@ class _Reader:
         return data
 
     async def _read(self, size: int) -> Sequence[Buffer]:
-        """Read a piece, and abort the connection on an error: WsgiDAV would send its error page as a part of the file."""
+        """Read a piece of the file.
+
+        On an error, abort the connection. Otherwise WsgiDAV would send its error page as part of the file's data.
+        """
         try:
             return await self._file.read_exactly(self._offset, size)
         except FsError as error:

@@ -110,7 +110,8 @@ class Md5OnDemand:
             if response.status != 400 or code_of(response) not in _CHECKSUM_REQUIRED_CODES:
                 return response
         response = send(_md5(body))
-        self.is_needed |= response.status < 300  # the same codes have other causes, too
+        # These error codes have other causes too, so remember the requirement only if Content-MD5 has helped.
+        self.is_needed |= response.status < 300
         return response
 
 

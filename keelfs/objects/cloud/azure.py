@@ -30,7 +30,7 @@ _SIGNED_HEADERS: Final = (
 class AzureAccount:
     """The CloudAccount of Azure."""
 
-    files = ()  # azure-identity reads the token of a workload identity again by itself
+    files = ()  # nothing to watch: azure-identity rereads a workload identity's token by itself
 
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket

@@ -1,8 +1,8 @@
 """Sends signed requests to one bucket, and adapts when credentials, permissions, the region or the clock change.
 
-- Credentials are reloaded when one of their files changes, and when the store rejects them. If the store has accepted this
-  process before, a rejection is treated as transient, because new keys often arrive after the old ones have expired. A file may
-  be half written or wrong, so the old keys stay in use if it contains no keys, or if the store rejects the new ones.
+- Credentials are reloaded when a key file changes, and when the store rejects them. If the store has accepted this process
+  before, a rejection is treated as transient, because new keys often arrive after the old ones have expired. A key file may be
+  half written or wrong, so the old keys stay in use if the file contains no keys, or if the store rejects the new keys.
 - A changed policy reaches a store's servers one by one, so denials are also treated as transient for the first seconds.
 - If the store reports that the bucket is in another region, the request is resent there.
 - If the store's clock differs from ours, requests are signed with the store's time.
@@ -85,6 +85,7 @@ class BucketConnection:
         self._lock = threading.Lock()  # guards the credentials
         self._account: CloudAccount | None = None
         self._last_login: tuple[CloudAccount, Secret] | None = None
+        # The inode, size and times of the key files when they were last read, to detect changes.
         self._stamps: object = None
         self._key_source = ""  # where the account's variables are from
         self._fallback: tuple[str, CloudAccount] | None = None  # the key source and account in use before a file changed
@@ -105,7 +106,10 @@ class BucketConnection:
             return self._login()
 
     def signer(self) -> Signer:
-        """Return a signer for keys below the prefix. A role's credentials stay valid for at least ten more minutes."""
+        """Return a signer for object keys below the bucket URL's prefix.
+
+        If the credentials come from a role, they stay valid for at least ten more minutes.
+        """
         account, secret = self.login()
         return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
 
@@ -157,7 +161,10 @@ class BucketConnection:
         raise error
 
     def note_accepted(self, account: CloudAccount) -> None:
-        """Record that the store has accepted an account, and discard the fallback keys, which may have more permissions."""
+        """Record that the store has accepted an account.
+
+        This discards the previous keys that were kept as a fallback, because they may have more permissions than the new ones.
+        """
         self.was_accepted = True
         if account is self._account:
             self._fallback = None
@@ -179,7 +186,9 @@ class BucketConnection:
     def _may_be_transient(self, error: ObjectDenied) -> bool:
         """Return whether a denial may be temporary.
 
-        Commands do not wait for a permission to take effect, because they are either probing or can report the error to a user.
+        Refused keys always count as temporary. A missing permission counts only briefly, and only for callers that do their own
+        retries. Commands do not wait for a permission to take effect, because they are either probing or can report the error
+        to a user.
         """
         if isinstance(error, KeysRefused):
             return True
@@ -249,9 +258,9 @@ class BucketConnection:
             )
 
     def _search(self) -> tuple[object, str, CloudAccount]:
-        """Find credentials, and return the files' stamps, the key source and the account.
+        """Find credentials, and return (the key files' stat values, the name of the key source, the account).
 
-        Explicit keys take priority over key files, and those over the environment. Two sources are never mixed.
+        Explicit keys take priority over key files, and key files over the environment. Two sources are never mixed.
         """
         self._checked_s = self._searched_s = self._clock()
         prefix = self.bucket.cloud.variables
@@ -325,14 +334,17 @@ def _advice(source: str, bucket: BucketUrl) -> str:
 
 
 def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
-    """Parse a file of NAME=VALUE lines. Shell syntax is accepted: ignoring such lines would silently select other keys."""
+    """Parse a file of NAME=VALUE lines.
+
+    Shell syntax (`export`, quotes) is accepted. If such lines were ignored, keys from another source would silently be used.
+    """
     if path == os.environ.get(CREDENTIALS_VARIABLE):
         return current_credentials()
     try:
         with open(path, errors="replace") as file:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]
     except OSError as error:
-        if path != os.environ.get(KEYS_VARIABLE):  # it is missing, or is for other users
+        if path != os.environ.get(KEYS_VARIABLE):  # a default key file may be missing, or meant for other users
             return {}
         raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
     return {name.strip().removeprefix("export ").strip().upper(): value.strip().strip("'\"") for name, _, value in lines}

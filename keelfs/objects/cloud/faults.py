@@ -110,8 +110,8 @@ def refusal(response: HttpResponse, action: str, key: str | None, *, is_secret: 
 def retried(call: Callable[[], T], has_answered: Callable[[], bool], sleep: Callable[[float], None] = time.sleep) -> T:
     """Run `call`, retrying a few times after transient errors, except within `object_store.without_retries`.
 
-    `has_answered` returns whether the server has ever answered. An unreachable server that never has is retried only once,
-    because its address is probably wrong and the user should find out quickly.
+    `has_answered` returns whether the server has ever answered. If it has not, an Unreachable error is retried only once,
+    because the address is probably wrong and the user should find out quickly.
     """
     backoff = Backoff(_RETRY)
     while True:

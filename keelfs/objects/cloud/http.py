@@ -1,7 +1,8 @@
 """Sends one HTTP request. Uses urllib3, which no other module imports.
 
-A URL may be a secret, so errors name only its host. A request fails when it makes no progress for `STALL_S`, however long it
-takes as a whole. Bodies are sent from their buffers and received into one, so nothing is copied under the interpreter lock.
+A URL may be a secret, so errors name only its host. There is no overall deadline: a request fails only when it makes no
+progress for `STALL_S`. A request body is sent straight from the caller's buffers, and a response is read into a single buffer,
+so nothing is copied under the interpreter lock.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from keelfs.objects.object_store import ObjectStoreError
 
 CONNECT_S: Final = 5.0
 STALL_S: Final = 20.0
-#: Far more than any of our objects or a page of a listing; a server may send anything.
+#: Limits the response of a faulty server. This is far more than any of our objects or a page of a listing.
 ANSWER_BYTES_MAX: Final = 1 << 30
 BEYOND_END: Final = 416
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")  # the second since OpenSSL 3.2
@@ -92,7 +93,7 @@ class Http:
                 response.release_conn()
         except (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError) as error:
             if isinstance(error.__context__, ssl.SSLCertVerificationError):  # the CA bundle may have changed
-                with contextlib.suppress(ObjectStoreError):  # it may be half written
+                with contextlib.suppress(ObjectStoreError):  # the CA bundle may be half written
                     self._pool(url, recreate=True)
             raise _failure(error, f"cannot {action} at {_route(url)}") from None
 
@@ -211,7 +212,10 @@ def _read_body(response: Any, max_bytes: int, action: str) -> Buffer:
 
 
 def _error_text(response: Any) -> bytes:
-    """Read an error's body, and raise if it is cut off: without its code, a temporary fault would look permanent."""
+    """Read the body of an error response. Raises IncompleteRead if the body is truncated.
+
+    A truncated body may lack the store's error code, and a temporary fault would then look permanent.
+    """
     text: bytes = response.read(_ERROR_BYTES_MAX, decode_content=False)
     if response.length_remaining and len(text) < _ERROR_BYTES_MAX:
         raise http.client.IncompleteRead(b"")

@@ -1,4 +1,7 @@
-"""Lists the objects of a bucket. obstore cannot: it lists only whole folders, and fails at keys such as `a//b`."""
+"""Lists the objects of a bucket.
+
+obstore is not used for this, because it lists only whole folders, and fails at keys such as `a//b`.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +110,7 @@ def _parse_azure_page(root: ElementTree.Element) -> _Page:
             blob.findtext("Properties/AccessTier", "Hot"),
         )
         for blob in root.iterfind("Blobs/Blob")
-        # Accounts with a hierarchical namespace list directories.
+        # Skip the directories that accounts with a hierarchical namespace also list.
         if blob.findtext("Properties/ResourceType") != "directory"
     ]
     return _Page(objects, root.findtext("NextMarker") or None)

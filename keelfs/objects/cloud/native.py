@@ -96,9 +96,13 @@ class Native:
         return self._attempt("get", call) if _is_key_preserved(key) else None
 
     def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], storage_class: str = "") -> str | None:
-        """Upload an object and return its ETag, which obstore requires. `settings` configures obstore's checksum."""
+        """Upload an object and return its ETag. `settings` configures obstore's checksum.
+
+        obstore fails if the store sends no ETag.
+        """
         bucket, headers = self._connection.bucket, self._connection.bucket.headers_for(storage_class)
-        # For Azure, obstore signs only the headers that it has made itself.
+        # Pass the storage class as an attribute instead of a header, because for Azure, obstore signs only the headers that it
+        # has generated itself.
         storage_class = headers.pop(bucket.cloud.class_header, "")
         attributes = {"Storage-Class": storage_class} if storage_class else None
 
@@ -121,8 +125,8 @@ class Native:
     def _attempt(
         self, kind: str, call: Callable[[Any], T], settings: Mapping[str, object] = {}, headers: Mapping[str, str] = {}
     ) -> T | None:
-        # The first request bypasses obstore: it discovers the region, and reports wrong settings after one attempt instead of
-        # two.
+        # Bypass obstore until the store has accepted a request. The BucketConnection then discovers the region, and wrong
+        # settings are reported after one attempt instead of two.
         if os.getpid() != _PROCESS or not self._connection.was_accepted:
             return None
         if self._misses[kind] >= _FAILURES_MAX:
@@ -175,7 +179,7 @@ def _new_client(
     }
     if not options["allow_http"] and (bundle := http.ca_bundle()) is not None:
         options["root_certificate"] = Path(bundle).read_text(errors="replace")
-    # With a provider, obstore mixes in no credentials from the environment.
+    # Use a credential provider, so that obstore does not mix in credentials from the environment.
     return getattr(obstore.store, kind)(
         bucket,
         config={**config, **settings},

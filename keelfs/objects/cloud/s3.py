@@ -66,7 +66,7 @@ class S3Account:
         return url, {**request.headers, **signed, "authorization": authorization}
 
     def obstore_config(self, secret: Secret) -> tuple[str, dict[str, Any]]:
-        # The second name overrides AWS_ENDPOINT_URL_S3, which obstore would prefer to the first.
+        # Set both options. Otherwise obstore would prefer the environment variable AWS_ENDPOINT_URL_S3 to `endpoint`.
         endpoints = dict.fromkeys(("endpoint", "aws_endpoint_url_s3"), self.base)
         return "S3Store", {**endpoints, "virtual_hosted_style_request": True, "region": self._region}
 

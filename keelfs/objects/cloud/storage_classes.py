@@ -15,7 +15,8 @@ from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, without_retries
 
-#: How long S3 keeps a restored copy. A recall must move the object out of its archive within this time.
+#: How long S3 keeps the readable copy of a restored object. `keelfs file recall` must move the object out of its archive class
+#: within this time.
 RESTORED_DAYS: Final = 7
 _ANSWER_BYTES_MAX: Final = 64 << 10
 _IN_PROGRESS_CODES: Final = ("RestoreAlreadyInProgress", "BlobBeingRehydrated")
@@ -45,7 +46,7 @@ def change_class(connection: BucketConnection, key: str, name: str) -> None:
         before = state_of(connection, key)
         if before.storage_class == name:
             return
-        if not before.is_readable:  # Azure would begin to restore it
+        if not before.is_readable:  # in Azure, changing the tier would start a restore
             raise ObjectArchived(key)
         if connection.bucket.scheme == "az":
             connection.send(_set_tier(connection, key, name), action, key, max_bytes=_ANSWER_BYTES_MAX)

@@ -152,8 +152,8 @@ class CloudStore:
     def signer(self) -> Signer:
         """Return a signer with the current keys. Discover the bucket's region first, if necessary."""
         has_region = self.connection.bucket.region or self.bucket.endpoint or self.connection.was_accepted
-        # Limit how often we ask: a mirror's source may be unreachable, and the URLs for the mirror's own store wait for this
-        # call.
+        # Limit how often the region is requested. This bucket may be the unreachable store of a mirror's source, and each
+        # attempt would then delay the presigned URLs for the mirror's own store.
         if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
             with contextlib.suppress(ObjectStoreError):
                 without_retries(lambda: self.size("probe-absent"))  # the response reveals the region
@@ -169,9 +169,10 @@ class CloudStore:
             self.connection.send_with_retries(BucketRequest("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
-        """Return obstore's settings for the cheapest upload that is protected against corruption, or None if it offers none.
+        """Return obstore's settings for the cheapest upload that is protected against corruption in transit.
 
-        TLS is not enough for S3, because it is often terminated at a proxy in front of the store.
+        Return None if obstore cannot protect the upload. TLS is not enough for S3, because TLS is often terminated at a proxy
+        in front of the store.
         """
         if self.bucket.scheme != "s3":
             return {} if self.connection.login()[0].base.startswith("https:") else None

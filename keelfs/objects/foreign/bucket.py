@@ -1,4 +1,4 @@
-"""Lists and reads the plain objects of a bucket. A read that names an ETag returns bytes of that object, or fails."""
+"""Lists and reads the foreign objects of a bucket. A read with an ETag fails if the object has been replaced since."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class ForeignBucket:
     def pages(self) -> Iterator[list[ForeignObject]]:
         """Yield the objects below the prefix in key order, up to 1000 at a time."""
         for page in listing.pages(self.connection, self.place.prefix, f"list {self.name(self.place.prefix)}"):
-            # A listing may have milliseconds, but the headers of an object do not.
+            # Truncate the time to seconds, so that it matches the object's headers. Only listings may have milliseconds.
             yield [
                 _make_foreign(entry.key, entry.size, int(entry.modified_s), entry.etag)._replace(
                     storage_class=entry.storage_class

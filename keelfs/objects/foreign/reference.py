@@ -1,4 +1,4 @@
-"""The format of a reference: a small object that has a block's name, and says which bytes of a foreign object the block holds.
+"""The format of a reference, a small object that is stored in place of a block and points to a range of a foreign object.
 
     text      JSON, padded with blanks: the fields of Reference, and the block's identity
     footer    that of block.py, with version 4; its CRC32C covers the text and the footer

@@ -1,9 +1,11 @@
-"""Follows references, within the sources that an administrator has allowed for the volume.
+"""Follows references to foreign objects (reference.py), but only within the volume's *sources*.
 
-A hostile client can forge a reference, and other mounts may have stronger credentials. So (invariant A6):
- - The endpoint comes from the volume's settings, and the object must be below the prefix of a source.
- - An object that has the name of a block or backup is never read, whichever volume it belongs to.
- - The reference must have the object's ETag.
+A source is a bucket prefix that an administrator has allowed the volume to read in place. A hostile client can forge a
+reference, which another mount with stronger credentials would then follow. So these rules apply (invariant A6):
+
+- The endpoint comes from the volume's settings, and the object must be below the prefix of a source.
+- An object that has the name of a block or backup is never read, whichever volume it belongs to.
+- The reference must have the object's ETag.
 """
 
 from __future__ import annotations
@@ -71,7 +73,8 @@ class Sources:
             return self._bucket(source).read(key, etag, version, offset + start, length)
         except ObjectMissing as error:
             raise ObjectStoreError(f"{reference} has been deleted", transient=False) from error
-        except ObjectArchived as error:  # a recall changes only the volume's own objects
+        # Do not raise ObjectArchived, because `keelfs file recall` restores only the volume's own objects.
+        except ObjectArchived as error:
             raise ObjectStoreError(f"{reference} is archived; restore it in its bucket", transient=False) from error
 
     def close(self) -> None:

@@ -27,7 +27,9 @@ MIB = 1 << 20
 DATA = random.Random(0).randbytes(13 * MIB + 5)
 
 
-def test_large_reads_are_copied_off_the_event_loop_and_writes_only_once(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_reads_are_copied_off_the_event_loop_and_writes_are_copied_once(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     copy, copied = buffers.copy, list[tuple[str, object]]()
 
     def recording_copy(target: memoryview, source: memoryview) -> None:
@@ -103,7 +105,7 @@ def test_a_long_read_uses_at_most_a_quarter_of_the_buffer(buffer_mib: int) -> No
 
 
 @pytest.mark.parametrize("size", [0, 7, buffers.LARGE_BYTES, MIB])
-def test_as_bytes_joins_buffers_into_a_real_bytes_object(size: int) -> None:
+def test_buffers_of_mixed_types_are_joined_into_a_real_bytes_object(size: int) -> None:
     joined = buffers.as_bytes([memoryview(DATA)[: size // 2], b"", bytearray(DATA[size // 2 : size])])
     assert (type(joined), joined, hash(joined)) == (bytes, DATA[:size], hash(DATA[:size]))
 

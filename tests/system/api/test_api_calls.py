@@ -367,7 +367,7 @@ def test_invalid_offsets_and_uids_are_refused_without_changing_the_file(volume: 
     assert (volume.read_bytes("file"), volume.stat("file").st_uid) == (b"kept", 0)
 
 
-def test_none_options_are_ignored_and_flags_must_be_bools(url: str) -> None:
+def test_options_set_to_none_are_ignored_and_flags_must_be_bools(url: str) -> None:
     all_none: Any = dict.fromkeys(Options.__annotations__)
     config = config_of(url, all_none)
     assert (config.access.insecure, config.cache) == (False, config_of(url, {}).cache)

@@ -20,7 +20,7 @@ from tests.kit.repository import ROOT
 
 @pytest.mark.full
 @pytest.mark.needs("node", "npm")
-def test_a_node_client_creates_a_project_while_the_leader_is_replaced(home: Path, tmp_path: Path) -> None:
+def test_a_nodejs_client_creates_a_project_directory_during_a_failover(home: Path, tmp_path: Path) -> None:
     program = shutil.copytree(Path(__file__).with_name("node_client"), tmp_path / "client")
     shutil.copytree(ROOT / "protos", program / "keelfs/protos", ignore=shutil.ignore_patterns("*.py*"))
     debian.run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", cwd=program)

@@ -28,7 +28,7 @@ def one(home: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.full
-def test_a_foreground_up_restarts_nodes_stops_at_ctrl_c_and_can_be_rerun(one: LocalCluster) -> None:
+def test_keelfs_up_in_the_foreground_restarts_killed_nodes_and_stops_at_ctrl_c(one: LocalCluster) -> None:
     (one.home / "started").touch()
     with open(one.home / "started", "wb") as log:
         up = subprocess.Popen(

@@ -20,7 +20,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.full
 
 
-def test_a_groups_server_is_restarted_adopted_by_a_new_parent_and_stopped(home: Path) -> None:
+def test_a_node_supervises_its_raft_group_servers_even_across_its_own_restart(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         killed = cluster.group_pid("n1", 2)

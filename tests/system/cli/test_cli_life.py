@@ -52,7 +52,7 @@ def up(home: Path) -> Iterator[tuple[Path, Path]]:
     wait_for(lambda: not processes(str(home)), "the end of `keelfs up`")
 
 
-def test_a_background_up_can_be_stopped_and_restarted_with_its_data(up: tuple[Path, Path]) -> None:
+def test_keelfs_up_in_the_background_keeps_its_data_across_a_stop_and_a_restart(up: tuple[Path, Path]) -> None:
     directory, mountpoint = up
     data = random.Random(1).randbytes(10_000_000)
     metrics = f"127.0.0.1:{free_port_pair()}"

@@ -60,7 +60,7 @@ def sites(home: Path) -> Iterator[Sites]:
         two_sites.close()
 
 
-def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(sites: Sites) -> None:
+def test_a_replaced_source_restarts_fenced_and_can_become_a_mirror(sites: Sites) -> None:
     home, old, new = sites.home, sites.old, sites.new
     sites.serve("old", "--listen", old)
     sites.ok("format", f"keel://{old}/home", "--store", f"file://{home}/objects")

@@ -119,7 +119,7 @@ def work_in(directory, rng):
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=15)
-def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, budget):
+def test_usage_totals_match_the_bucket_contents_after_a_random_workload(cluster, budget):
     """Only seed 0 is known to put bytes into every category."""
     for seed in budget.seeds(0) if budget.seed else budget.seeds():
         total = check_random_workload(cluster, seed)

@@ -10,7 +10,7 @@ from tests.kit.real.cluster import keelfs
 
 @pytest.mark.full
 @pytest.mark.parametrize("option", ["--history", "--all", "--after=3"])
-def test_watch_range_refuses_options_that_it_would_ignore(option: str) -> None:
+def test_keelfs_watch_with_range_refuses_options_that_would_have_no_effect(option: str) -> None:
     process = keelfs("watch", "127.0.0.1:1", "--range", option, check=False)
     assert process.returncode == ExitCode.USAGE
     assert "--range shows no changes" in process.stderr

@@ -240,7 +240,7 @@ def test_a_plain_user_follows_symlinks_only_into_accessible_directories(alice: P
     assert "other quotas may apply" in ok(ALICE, "quota get @", alice / "scratch")
 
 
-def test_a_user_learns_that_the_trash_hides_a_colleagues_file(here: Path) -> None:
+def test_trash_commands_refer_a_user_to_the_owner_of_files_that_are_hidden(here: Path) -> None:
     project = make_home(here / "project", ALICE, 0o777)
     for line in ("trash list @", "trash restore @ secret-gone"):
         assert "ask their owner" in run(BOB, line, project)[1], line
@@ -416,7 +416,7 @@ def test_chroot_does_not_bypass_the_check_for_covering_mounts(here: Path, alice:
 
 
 @pytest.mark.full
-def test_covering_mounts_in_the_callers_own_namespace_are_respected(here: Path, alice: Path) -> None:
+def test_a_user_command_cannot_reach_files_hidden_by_a_mount_in_its_namespace(here: Path, alice: Path) -> None:
     def act() -> object:
         assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
         subprocess.run(["mount", "--make-rprivate", "/"], check=True)

@@ -134,7 +134,7 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 @pytest.mark.rotating(2)
-def test_group_reads_survive_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
+def test_cache_group_reads_survive_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--block-size", "512KiB")
         (home / "full.cache").mkdir()

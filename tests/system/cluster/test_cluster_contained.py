@@ -107,7 +107,7 @@ def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
         cluster.same_state()
 
 
-def test_if_only_the_leader_fails_to_apply_it_exits_and_clients_get_no_error(home: Path) -> None:
+def test_an_apply_failure_only_on_the_leader_stops_that_node_without_client_errors(home: Path) -> None:
     with FailingCluster(home, failing=("n1",)) as cluster:
         cluster.start()
         main = cluster.mount("main")
@@ -121,7 +121,7 @@ def test_if_only_the_leader_fails_to_apply_it_exits_and_clients_get_no_error(hom
         assert "damaged, read-only" not in cluster.keelfs("volume", "list", cluster.url).stdout
 
 
-def test_waiving_a_failing_entry_without_a_volume_loses_no_acknowledged_change(home: Path) -> None:
+def test_waiving_a_failing_cluster_wide_entry_loses_no_acknowledged_change(home: Path) -> None:
     with FailingCluster(home) as cluster:
         cluster.start()
         main = cluster.mount("main")

@@ -89,7 +89,7 @@ def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster)
 
 
 @pytest.mark.parametrize("starts", [1, 2], ids=["started as often", "started less often"])
-def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> None:
+def test_a_node_restarted_from_an_old_copy_of_its_disk_is_refused(damaged: Cluster, starts: int) -> None:
     cluster, data = damaged, damaged.data("n3")
     image = cluster.home / "image"
     with Worker(cluster, f"image{starts}-") as worker:

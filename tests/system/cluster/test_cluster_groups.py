@@ -96,7 +96,7 @@ def test_a_rolling_restart_transfers_leadership_and_then_rebalances_it(home: Pat
             assert [client.of_group(group).members().chosen for group in (1, 3)] == [False, True]
 
 
-def test_all_groups_recover_from_a_lost_node_and_the_founders_lost_group_data(home: Path) -> None:
+def test_raft_groups_recover_from_a_lost_node_and_from_data_loss_on_the_founding_node(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
         store(cluster.mount("mnt") / "a", "kept")
@@ -174,7 +174,7 @@ def test_the_advice_of_recover_preserves_groups_that_exist_only_on_other_nodes(h
         assert (volumes(cluster, 2), volumes(cluster, 3)) == (["test"], ["far"])
 
 
-def test_draining_empties_a_group_and_group_add_reuses_it(home: Path) -> None:
+def test_a_drained_raft_group_is_empty_and_is_reused_when_a_group_is_added(home: Path) -> None:
     with Cluster(home, groups=3) as cluster:
         cluster.start("--group", 2)
         create(cluster, "other", 2)

@@ -310,7 +310,7 @@ def test_hostile_names_are_rendered_as_plain_text(admin, scene):
         thread.submit(runner.close).result()
 
 
-def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
+def test_dashboard_refreshes_preserve_focus_and_typed_text_and_can_be_paused(admin, scene):
     page = admin.page
     page.set_viewport_size({"width": 1366, "height": 400})
     admin.open("/space?volume=test")

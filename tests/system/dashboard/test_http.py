@@ -115,7 +115,7 @@ def test_the_kubernetes_page_is_absent_without_kubernetes_access(admin):
 
 
 @pytest.mark.full
-def test_the_overview_says_that_kubernetes_cannot_be_read(cluster, tmp_path):
+def test_the_overview_warns_when_the_kubernetes_api_cannot_be_read(cluster, tmp_path):
     with (
         stored_api(tmp_path) as api,
         dashboard(tmp_path / "log", cluster.address, "--kubernetes", kubeconfig=api.kubeconfig) as own_dashboard,
@@ -195,7 +195,7 @@ def test_revoking_a_grant_logs_its_visitor_out(served, cluster):
     wait_for(lambda: visitor.get("/volumes").status == 303, "the end of the login", every_s=0.2)
 
 
-def test_actions_need_the_option_the_login_the_role_and_the_form_key(admin, cluster, on_admin_port):
+def test_dashboard_actions_need_allow_actions_an_admin_login_and_a_valid_form_key(admin, cluster, on_admin_port):
     path = f"/quota?volume={VOLUME}"
     assert "keelfs cluster dashboard --allow-actions" in admin.post(path, {"key": admin.form_key(), "inodes": "1M"}).text
     viewer = on_admin_port().log_in(token_of(CERTS, "admin"))
@@ -283,7 +283,7 @@ def children(pid):
 
 
 @pytest.mark.full
-def test_the_dashboard_refuses_a_public_address_without_https_and_a_missing_role(cluster):
+def test_the_dashboard_needs_a_role_and_requires_https_on_a_public_address(cluster):
     assert "need HTTPS" in keelfs("cluster", "dashboard", cluster.address, "--listen", "0.0.0.0:0", check=False).stderr
     assert (
         "role admin or operator"

@@ -40,7 +40,7 @@ def no_refusal(team):
     assert refusals(team) == before, "a false alarm in the audit"
 
 
-def test_pyarrow_and_safetensors_agree_with_a_mount(team):
+def test_pyarrow_and_safetensors_in_a_container_exchange_files_with_a_mount(team):
     with no_refusal(team):
         team.exchange("pyarrow", "safetensors")
 

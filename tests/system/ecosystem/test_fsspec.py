@@ -281,7 +281,7 @@ def test_an_aborted_transaction_leaves_nothing(keel, top, here, cluster):
     wait_for(lambda: blocks(cluster) <= before, "the objects to be deleted", every_s=0.1)
 
 
-async def test_a_call_that_outlasts_its_transaction_leaves_nothing(keel, top, here):
+async def test_an_fsspec_write_that_outlasts_its_aborted_transaction_leaves_no_files(keel, top, here):
     """This happens after Ctrl-C, because fsspec's I/O thread keeps running."""
     transaction = keel.start_transaction()
     call = asyncio.create_task(keel._pipe({f"{top}/a": b"", f"{top}/b": b""}))  # noqa: SLF001
@@ -302,7 +302,7 @@ def test_committing_an_exclusive_create_fails_if_the_file_now_exists(keel, top, 
     assert (names(here), (here / "lock").read_text()) == (["lock"], "first")
 
 
-def test_a_transaction_refuses_to_change_a_file_in_place(keel, top):
+def test_an_fsspec_transaction_refuses_to_append_to_a_file(keel, top):
     with keel.transaction, pytest.raises(ValueError, match="transaction"):
         keel.open(f"{top}/file", "ab")
 

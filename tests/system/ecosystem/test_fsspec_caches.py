@@ -84,7 +84,7 @@ def test_cache_wrappers_support_globs_text_mode_and_pickling(wrapper, top, here,
         fs.open(f"{top}/missing")
 
 
-def test_check_files_notices_a_change_that_keeps_size_and_time(top, here, tmp_path):
+def test_the_fsspec_file_cache_detects_a_change_that_keeps_size_and_mtime(top, here, tmp_path):
     fs, before = wrapped("filecache", tmp_path, check_files=True), (here / "file").stat()
     with fs.open(f"{top}/file") as old:
         (here / "file").write_bytes(DATA[::-1])

@@ -18,7 +18,7 @@ def test_a_library_reads_and_writes_the_same_data_by_url_and_by_mount(team, libr
 
 
 @pytest.mark.examples(page=GUIDE)
-def test_the_guide_works_with_the_libraries(team):
+def test_the_examples_in_the_ecosystem_guide_work_with_the_real_libraries(team):
     team.follow_guide("ecosystem")
 
 

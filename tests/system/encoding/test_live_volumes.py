@@ -244,7 +244,7 @@ def test_a_cache_group_serves_an_encrypted_volume_without_its_key(server: Cluste
 
 
 @pytest.mark.leases
-def test_mounts_take_leases_in_the_newest_format(server: Cluster) -> None:
+def test_mounts_get_leases_on_a_volume_that_has_the_newest_format(server: Cluster) -> None:
     server.keelfs("format", server.url, "--store", server.store)
     top, numbers = server.mount("leasing"), itertools.count()
 

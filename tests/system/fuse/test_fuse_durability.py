@@ -38,7 +38,7 @@ def test_the_test_directory_is_leased_only_with_async_durability(cluster: Cluste
 
 @pytest.mark.full
 @pytest.mark.parametrize("durability", ["dirsync", "sync"])
-def test_changing_durability_ends_and_restores_the_leases_of_a_running_mount(cluster: Cluster, durability: str) -> None:
+def test_a_running_mount_loses_and_regains_leases_as_the_durability_setting_changes(cluster: Cluster, durability: str) -> None:
     url = new_volume(cluster, durability, "async")
     mount = cluster.mount(durability, url=url)
     numbers = itertools.count()

@@ -116,7 +116,7 @@ def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_p
 
 
 @pytest.mark.full
-def test_one_file_system_options_protect_an_attached_volume_from_deletion(site: Site) -> None:
+def test_deletions_limited_to_one_file_system_skip_an_attached_volume(site: Site) -> None:
     site.sh("mkdir project empty")
     site.attach("project/data")
     site.sh("mkdir project/data/sub; touch project/data/set project/data/sub/set")

@@ -57,7 +57,7 @@ def actors() -> Iterator[list[Actor]]:
         actor.kill()
 
 
-def test_the_lock_table_has_at_least_150_distinct_cases() -> None:
+def test_the_lock_tests_cover_at_least_150_distinct_cases() -> None:
     assert len(set(CASES)) == len(CASES) >= 150
 
 

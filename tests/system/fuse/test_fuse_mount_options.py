@@ -237,7 +237,9 @@ def test_listing_a_directory_updates_its_atime_once(here: Path) -> None:
     assert folder.stat().st_atime_ns == first_atime_ns
 
 
-def test_noatime_never_and_strictatime_always_updates_atime(cluster: Cluster, here: Path, mounted: Callable[..., Path]) -> None:
+def test_atime_is_never_updated_with_noatime_and_always_with_strictatime(
+    cluster: Cluster, here: Path, mounted: Callable[..., Path]
+) -> None:
     file = here / "f"
     file.write_bytes(b"contents")
     set_times(file, PAST_NS, PAST_NS + 1)

@@ -115,7 +115,7 @@ def test_a_user_namespace_grants_none_of_roots_other_privileges(owned: dict[str,
     assert os.listxattr(bob_file) == ["trusted.secret"]
 
 
-def test_root_of_a_user_namespace_may_change_the_files_that_it_maps(here: Path) -> None:
+def test_root_in_a_user_namespace_may_change_files_whose_owner_is_mapped(here: Path) -> None:
     here.chmod(0o755)
     (here / "f").touch()
     os.chown(here / "f", 2001, 3001)

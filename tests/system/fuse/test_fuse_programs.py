@@ -128,7 +128,7 @@ def test_sqlite_serializes_four_concurrent_writers(here: Path, mode: str) -> Non
     database.close()
 
 
-def test_venv_and_pip_install_from_a_local_wheel(here: Path) -> None:
+def test_pip_installs_a_wheel_into_a_venv_on_a_mount(here: Path) -> None:
     wheel = here / "hello_keel-1.0-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr("hello_keel.py", "print('hello from the mount')\n")
@@ -191,7 +191,7 @@ def test_dd_with_notrunc_overwrites_only_the_given_range(here: Path) -> None:
     assert (here / "file").read_bytes() == content
 
 
-def test_find_sees_the_whole_tree(here: Path, source_tree: Path) -> None:
+def test_the_find_program_lists_a_copied_tree_exactly_like_the_original(here: Path, source_tree: Path) -> None:
     sh('cp -a "$S" copy', here, S=str(source_tree))
     listing = 'find . -printf "%P %y %m %n %U %G %l\\n" | sort'
     assert sh(f"cd copy && {listing}", here) == sh(listing, source_tree)

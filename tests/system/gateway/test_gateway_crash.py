@@ -68,7 +68,7 @@ def test_a_gateway_killed_during_a_multipart_upload_leaves_nothing_behind(home: 
         assert json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)["findings"] == []
 
 
-async def test_publish_sends_link_and_rename_together_and_listings_sweep_staged_names(
+async def test_the_gateway_sends_link_and_rename_together_and_removes_old_staged_files(
     keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another upload is in progress, because a plain rename first looks up its source if any file has uncommitted data."""

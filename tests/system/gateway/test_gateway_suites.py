@@ -63,7 +63,7 @@ def documented(section: str) -> set[str]:
 
 @pytest.mark.parametrize("file", FILES)
 @pytest.mark.rotating(6)
-def test_s3_tests_fails_in_the_documented_cases_only(file: str, keys: Keys, home: Path) -> None:
+def test_the_s3_tests_suite_fails_only_in_the_documented_cases(file: str, keys: Keys, home: Path) -> None:
     venv, suite_keys = installed("s3-tests", _S3_TESTS), Keys(keys.cluster, "suite.toml")
     for name in ("main", "alt"):
         (keys.cluster.mountpoint / name).mkdir(exist_ok=True)

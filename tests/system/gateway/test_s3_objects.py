@@ -79,7 +79,9 @@ def test_a_download_is_aborted_if_a_mount_changes_the_file(s3: Any, folder: Path
         all(body.iter_chunks(1 << 20))
 
 
-def test_a_copy_keeps_the_headers_and_stores_no_data(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
+def test_s3_copy_object_keeps_the_headers_and_does_not_duplicate_the_data(
+    s3: Any, keys: Keys, folder: Path, bucket: str
+) -> None:
     data, headers = os.urandom(100_003), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
     s3.put_object(Bucket=bucket, Key="k", Body=data, **headers)
     s3.copy_object(Bucket=bucket, Key="d/copy", CopySource=f"{bucket}/k")
@@ -117,7 +119,7 @@ def test_the_transfer_manager_uploads_copies_and_downloads_in_parts(s3: Any, fol
 
 
 @pytest.mark.full
-def test_a_wrong_digest_keeps_the_old_object(s3: Any, folder: Path, bucket: str) -> None:
+def test_an_s3_put_with_a_wrong_digest_leaves_the_old_object_intact(s3: Any, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     for name, size in {
         "ContentMD5": 16,

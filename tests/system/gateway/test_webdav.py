@@ -152,7 +152,7 @@ def test_a_move_does_not_replace_a_symlink_that_webdav_hides(ask: Any, folder: P
     assert (folder / "link").is_symlink()
 
 
-def test_an_unusable_range_gives_the_whole_file(ask: Any, folder: Path) -> None:
+def test_webdav_returns_the_whole_file_for_an_unusable_range_header(ask: Any, folder: Path) -> None:
     (folder / "k").write_bytes(b"0123456789")
     assert {ask("GET", "k", Range=f"bytes={byte_range}") for byte_range in ("5-2", "-0", "0-1,5-6")} == {(200, b"0123456789")}
     assert {ask("GET", "k", Range=f"bytes={byte_range}") for byte_range in ("8-", "-2", "8-99")} == {(206, b"89")}
@@ -191,7 +191,9 @@ def test_the_answer_to_a_propfind_is_bounded(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.full
-def test_a_move_across_a_junction_copies(keys: Keys, ask: Any, folder: Path, bucket: str) -> None:
+def test_a_webdav_move_across_a_junction_copies_the_tree_and_removes_the_source(
+    keys: Keys, ask: Any, folder: Path, bucket: str
+) -> None:
     cluster = keys.cluster
     cluster.keelfs("format", cluster.url_of(bucket), "--store", cluster.store)
     cluster.keelfs("volume", "attach", bucket, folder / "j")

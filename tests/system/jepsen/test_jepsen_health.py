@@ -21,12 +21,12 @@ def test_every_fault_has_an_expected_verdict() -> None:
     assert {kind for expected in EXPECTED.values() for kind in expected.kinds.split()} <= set(ProblemKind)
 
 
-def test_node_faults_must_cause_a_verdict_worse_than_a_warning() -> None:
+def test_the_health_checker_does_not_accept_a_mere_warning_for_a_node_fault() -> None:
     kinds = {kind for expected in EXPECTED.values() if expected.may_warn for kind in expected.kinds.split()}
     assert not [kind for kind in kinds if kind.startswith(("node-", "disk-", "clock-", "no-answer"))]
 
 
-def test_waiting_for_a_verdict_fails_if_none_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_health_verdict_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jepsen.health.time", Mock(monotonic=Mock(side_effect=range(0, 1000, 100))))
     with pytest.raises(HarnessError, match="has died"):
         _await_verdict([], bool, Mock(side_effect=[None] * 10))

@@ -24,7 +24,7 @@ def command(home: Path, *words: object) -> Sequence[str]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("workload", ["register", "grpc"])
-def test_a_run_that_kills_the_leader_passes_and_cleans_up(home: Path, workload: str) -> None:
+def test_a_jepsen_run_that_kills_the_leader_passes_and_cleans_up(home: Path, workload: str) -> None:
     """The history of attribute changes on two mounts stays linearizable while a leader dies."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
     arguments = ("run", workload, "kill-leader", "--seconds", 10, "--seed", 1)
@@ -50,7 +50,7 @@ def test_a_run_with_volume_moves_finds_a_planted_defect(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
+def test_a_killed_harness_leaves_no_mounts_namespaces_or_processes_behind(home: Path) -> None:
     """The run uses the lab's disks, one of which may be frozen when the harness is killed."""
     require("disks")
     child = subprocess.Popen(

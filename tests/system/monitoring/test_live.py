@@ -304,7 +304,7 @@ def test_every_query_of_the_grafana_dashboard_has_data(site: Site) -> None:
         ("mirror-lapsed", ("Find the cause",)),
     ],
 )
-def test_the_commands_of_the_remaining_runbook_pages_succeed(site: Site, name: str, headings: tuple[str, ...]) -> None:
+def test_the_remaining_runbook_commands_succeed_on_a_healthy_cluster(site: Site, name: str, headings: tuple[str, ...]) -> None:
     """These commands run against the healthy cluster, without their fault."""
     cluster = site.cluster
     (cluster.home / "a/team").mkdir(exist_ok=True)

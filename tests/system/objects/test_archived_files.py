@@ -127,7 +127,7 @@ def test_fsck_counts_archived_objects_and_does_not_treat_them_as_damage(site: Cl
     assert "GLACIER" in s3.bucket.classes().values()
 
 
-def test_rehearsals_pass_and_exports_and_mirrors_report_skipped_archived_data(site: Cluster, s3: StrictS3) -> None:
+def test_exports_and_mirrors_report_the_archived_data_that_they_skip(site: Cluster, s3: StrictS3) -> None:
     site.keelfs("backup", "verify", site.address)
     export = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
     assert export.returncode

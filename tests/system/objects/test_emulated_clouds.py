@@ -171,7 +171,7 @@ def test_a_mirror_copies_the_data_to_another_cloud(emulators: Emulators, home: P
 @pytest.mark.parametrize(
     ("name", "storage_class", "access"), [("minio", "REDUCED_REDUNDANCY", "presigned"), ("azurite", "Cool", "direct")]
 )
-def test_a_mount_uploads_into_the_class_of_a_policy(
+def test_a_mount_uploads_objects_in_the_storage_class_that_the_policy_sets(
     home: Path, emulators: Emulators, monkeypatch: pytest.MonkeyPatch, name: str, storage_class: str, access: str
 ) -> None:
     with Cluster(home, store=emulators.new_bucket(name, monkeypatch)) as cluster, closing(open_store(cluster.store)) as store:

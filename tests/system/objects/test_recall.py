@@ -60,7 +60,7 @@ def test_a_policy_archives_files_and_a_plain_user_recalls_the_readable_ones(home
 
 
 @pytest.mark.full
-def test_a_dump_keeps_storage_classes_but_a_promoted_mirror_has_its_own(home: Path) -> None:
+def test_an_archived_file_stays_archived_in_a_dump_but_not_at_a_promoted_mirror(home: Path) -> None:
     def state(cluster: Cluster, url: str) -> str:
         return str(answer(cluster, "file", "info", "f", "--url", url)["classes"][0]["state"])
 

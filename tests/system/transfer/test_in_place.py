@@ -87,7 +87,7 @@ def test_a_reference_to_a_version_survives_replacing_and_deleting_the_key(
 
 
 @only_minio
-def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake) -> None:
+def test_an_in_place_import_copies_an_object_that_a_lifecycle_rule_will_delete(decide: Decide, lake: Lake) -> None:
     rule: Any = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "open/"}, "Expiration": {"Days": 30}}
     lake.s3.put_bucket_lifecycle_configuration(Bucket=lake.name, LifecycleConfiguration={"Rules": [rule]})
     assert decide() == "a lifecycle rule will delete it"

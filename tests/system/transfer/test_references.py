@@ -107,7 +107,9 @@ def test_a_reference_cannot_replace_an_encrypted_block(store: VolumeStore, lake:
     assert refused.value.errno == errno.EIO
 
 
-def test_forged_references_cause_no_request(store: VolumeStore, settings: VolumeSettings, lake: Lake, gate: Gate) -> None:
+def test_forged_references_are_denied_without_a_request_to_the_store(
+    store: VolumeStore, settings: VolumeSettings, lake: Lake, gate: Gate
+) -> None:
     paths: list[str] = []
     gate.fault = lambda request: paths.append(request.path)
     keys = ("closed/a", "opener/a", "open/../closed/a", "open/..\\closed", "open//a", "open/other/chunks/0/0/1_0_9")

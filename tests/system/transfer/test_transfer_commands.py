@@ -552,7 +552,9 @@ def test_an_import_with_presigned_urls_survives_a_failover(home: Path, server: i
 
 @pytest.mark.full
 @only_moto
-def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+def test_import_copies_an_object_that_mounts_lack_the_credentials_to_read_in_place(
+    site: Site, lake: Lake, gate: Gate, top: Path
+) -> None:
     lake.put("p/file", MEDIUM)
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
     profiles = site.cluster.home / "credentials"
@@ -566,7 +568,7 @@ def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: La
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_the_volumes_own_objects_are_neither_imported_nor_written(site: Site, top: Path) -> None:
+def test_import_and_export_refuse_the_volumes_own_objects(site: Site, top: Path) -> None:
     assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
     assert tree(top) == {}
     (top / "file").touch()

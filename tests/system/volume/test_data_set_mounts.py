@@ -70,7 +70,7 @@ def read_all(top: Path) -> dict[str, bytes]:
     return {name: (top / name).read_bytes() for name in FILES}
 
 
-def test_a_second_epoch_needs_no_request_even_after_a_takeover(cluster: Cluster) -> None:
+def test_rereading_a_data_set_needs_no_request_even_after_a_takeover(cluster: Cluster) -> None:
     mount = Held(cluster, "epochs")
     with mounted(mount, url=publish(cluster, "first")), open(mount.path / "sub/large", "rb", buffering=0) as large:
         first = epoch(mount.path)

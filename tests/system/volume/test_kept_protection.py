@@ -321,7 +321,9 @@ def new_scene(site: Site, who: str = "root") -> Scene:
 
 
 @pytest.mark.parametrize(("name", "who"), [(name, who) for name, row in PLACES.items() for who in row.users])
-def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pytest.MonkeyPatch, name: str, who: str) -> None:
+def test_operations_preserve_owners_and_permissions_or_warn_about_the_loss(
+    site: Site, monkeypatch: pytest.MonkeyPatch, name: str, who: str
+) -> None:
     row, scene, logged = PLACES[name], new_scene(site, who), list[str]()
     monkeypatch.setattr("keelfs.api.protection._log.warning", logged.append)
     before, old_lines = protection_of(scene.top / row.source), site.logs()
@@ -342,7 +344,7 @@ def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pyt
         assert (result / "file").stat().st_mode & 0o777 == 0o644
 
 
-def test_attaching_a_volume_warns_about_the_protection_it_hides(site: Site) -> None:
+def test_attaching_a_volume_warns_that_it_hides_the_directorys_permissions_and_quota(site: Site) -> None:
     (private := site.cluster.mountpoint / "private").mkdir(0o700)
     site.cluster.keelfs("quota", "set", private, "--bytes", "1GiB")
     site.cluster.keelfs("format", site.cluster.url_of("other"), "--store", site.cluster.store)
@@ -350,7 +352,7 @@ def test_attaching_a_volume_warns_about_the_protection_it_hides(site: Site) -> N
 
 
 @pytest.mark.parametrize("name", ["s3-copy", "dav-copy", "api-clone", "snapshot", "fsspec-copy", "dump"])
-def test_an_owner_without_access_to_the_source_does_not_own_the_copy(site: Site, name: str) -> None:
+def test_a_copy_does_not_keep_an_owner_who_could_not_reach_the_source(site: Site, name: str) -> None:
     scene, stranger = new_scene(site), STRANGERS[0]
     os.chown(scene.top / "guarded/open", stranger.uid, stranger.gid)
     PLACES[f"{name}-out"].act(scene, "guarded/open")
@@ -377,7 +379,7 @@ def test_an_emptied_s3_prefix_is_removed_unless_its_owner_was_changed(site: Site
     assert sorted(os.listdir(scene.top)) == ["given", "guarded", "secret"]
 
 
-def test_deleting_a_directorys_key_before_its_objects_logs_the_loss_of_its_owners(site: Site) -> None:
+def test_the_gateway_logs_lost_ownership_if_a_directory_key_is_deleted_before_its_files(site: Site) -> None:
     scene = new_scene(site)
     scene.s3("put_object", "out/file", Body=b"new")
     os.chown(scene.top / "out", BOB.uid, TEAM)

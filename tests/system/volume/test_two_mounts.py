@@ -115,7 +115,7 @@ def test_an_open_reader_sees_appends_from_another_mount(a: Path, b: Path) -> Non
             assert b"".join(pieces) == line
 
 
-def test_rename_is_seen_and_an_open_file_keeps_its_contents(a: Path, b: Path) -> None:
+def test_an_open_file_keeps_its_contents_when_another_mount_renames_over_it(a: Path, b: Path) -> None:
     (a / "old").write_bytes(b"old contents")
     (a / "new").write_bytes(b"new contents")
     wait_for((b / "new").exists, "the new name")

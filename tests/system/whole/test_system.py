@@ -17,7 +17,7 @@ from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
 
-def test_each_fast_verb_agrees_with_the_model(home: Path) -> None:
+def test_each_fast_action_of_the_system_test_agrees_with_the_model(home: Path) -> None:
     left_out = AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
     run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
     run.play(plan.each_once(verbs, 1, run.used))
@@ -39,14 +39,14 @@ def test_clones_out_of_restricted_directories_agree_with_the_model(home: Path) -
 
 
 @pytest.mark.full
-def test_each_slow_backup_verb_agrees_with_the_model(home: Path) -> None:
+def test_each_slow_backup_action_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))
     assert [act.__name__ for act in backups.SLOW if not run.used[act.__name__]] == []
 
 
 @pytest.mark.full
-def test_each_slow_policy_verb_agrees_with_the_model(home: Path) -> None:
+def test_each_slow_policy_action_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
@@ -61,7 +61,7 @@ def test_either_site_alone_has_everything_after_switchovers(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_each_storage_class_verb_agrees_with_the_model(home: Path) -> None:
+def test_each_storage_class_action_of_the_system_test_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=3)
     acts = classes.move_to_class, classes.archive_and_recall, classes.recall_all
     run.play(in_order(backups.back_up, *acts, upkeep.collect_garbage))
@@ -71,7 +71,7 @@ def test_each_storage_class_verb_agrees_with_the_model(home: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=10, full_s=600)
-def test_random_steps_agree_with_the_model(home: Path, budget: Budget) -> None:
+def test_the_whole_system_agrees_with_the_model_under_random_actions(home: Path, budget: Budget) -> None:
     (run := Run(home, budget.seed)).play(for_seconds(plan.at_random(budget.seed), budget.seconds))
     print(f"{run.used.total()} steps", *run.summary(), sep="\n")
 
@@ -89,7 +89,7 @@ def test_two_mounts_flooding_a_directory_rotate_its_lease(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_same_seed_gives_the_same_steps(home: Path) -> None:
+def test_the_random_system_test_is_deterministic_for_a_seed(home: Path) -> None:
     histories = []
     for name in ("first", "second"):
         (home / name).mkdir()

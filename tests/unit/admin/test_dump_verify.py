@@ -68,7 +68,7 @@ def dump(files: int) -> bytes:
     return b"".join([*out, writer.frame(dump_frames.END, end.SerializeToString())])
 
 
-def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
+def test_every_flipped_bit_and_missing_frame_in_a_dump_is_detected() -> None:
     data = dump(files=3)
     assert len(list(dump_frames.frames(io.BytesIO(data).read))) == 3
     for offset in range(len(data)):

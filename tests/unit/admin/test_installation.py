@@ -51,7 +51,7 @@ def test_any_path_component_that_others_can_change_is_reported(top: Path, name: 
     assert installation.find_unsafe_path([top / "env/lib"]) == path
 
 
-def test_a_sticky_directory_protects_only_existing_entries_owned_by_root(top: Path) -> None:
+def test_a_path_in_a_sticky_directory_is_safe_only_if_it_exists_and_root_owns_it(top: Path) -> None:
     (top / "env").chmod(0o1777)
     assert installation.find_unsafe_path([top / "env/lib"]) is None
     assert installation.find_unsafe_path([top / "env/missing.zip"]) == top / "env"
@@ -67,7 +67,7 @@ def test_a_symlink_loop_does_not_hide_a_users_directory(top: Path) -> None:
     assert installation.find_unsafe_path([top / "env/lib"]) == top / "unrelated"
 
 
-def test_the_installation_includes_the_interpreter_and_the_libraries() -> None:
+def test_the_installed_paths_include_the_interpreter_and_the_libraries() -> None:
     for file in (sys.executable, os.__file__, pytest.__file__, keelfs.__file__):
         assert any(Path(file).is_relative_to(path) for path in installation.installed_paths()), file
 
@@ -103,7 +103,7 @@ def test_the_writable_lock_file_of_uv_is_ignored_unless_a_symlink_points_to_it(t
     ("before", "after"),
     [('PRUNEFS = "nfs" # a\n', 'PRUNEFS = "nfs fuse.keelfs" # a\n'), ('#PRUNEFS=""', '#PRUNEFS=""\nPRUNEFS="fuse.keelfs"\n')],
 )
-def test_hide_from_updatedb_is_idempotent(tmp_path: Path, before: str, after: str) -> None:
+def test_hiding_mounts_from_updatedb_is_idempotent(tmp_path: Path, before: str, after: str) -> None:
     config = tmp_path / "updatedb.conf"
     assert not installation.hide_from_updatedb(config)
     config.write_text(before)

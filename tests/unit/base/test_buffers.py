@@ -17,7 +17,7 @@ DATA = random.Random(1).randbytes(3 * LARGE_BYTES)
 
 
 @pytest.mark.parametrize("size", [0, 1, LARGE_BYTES - 1, LARGE_BYTES, 2 * LARGE_BYTES + 1])
-def test_a_copy_changes_only_its_target(size: int) -> None:
+def test_a_buffer_copy_changes_only_the_target_range(size: int) -> None:
     target = bytearray(size + 10)
     buffers.copy(memoryview(target)[3 : 3 + size], memoryview(DATA)[5 : 5 + size])
     assert target == bytes(3) + DATA[5 : 5 + size] + bytes(7)
@@ -25,25 +25,25 @@ def test_a_copy_changes_only_its_target(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [10, LARGE_BYTES])
-def test_a_target_that_is_short_or_read_only_is_refused(size: int) -> None:
+def test_a_buffer_copy_refuses_a_short_or_read_only_target(size: int) -> None:
     with pytest.raises(ValueError, match="different structures"):
         buffers.copy(buffers.allocate(size - 1), memoryview(DATA)[:size])
     with pytest.raises(TypeError, match="read-only"):
         buffers.copy(memoryview(bytes(size)), memoryview(DATA)[:size])
 
 
-def test_a_non_contiguous_view_is_refused() -> None:
+def test_a_buffer_copy_refuses_a_non_contiguous_view() -> None:
     with pytest.raises(BufferError):
         buffers.copy(buffers.allocate(LARGE_BYTES), memoryview(DATA)[::3])
 
 
 @pytest.mark.parametrize("cuts", [(), (0, 5), (0, 5, 5, 9), (0, 1, LARGE_BYTES + 7, len(DATA))])
-def test_parts_are_joined(cuts: tuple[int, ...]) -> None:
+def test_joining_buffers_returns_their_concatenation(cuts: tuple[int, ...]) -> None:
     parts = [DATA[start:end] for start, end in pairwise(cuts)]
     assert buffers.joined(parts) == b"".join(parts)
 
 
-def test_a_single_part_is_not_copied() -> None:
+def test_joining_a_single_buffer_does_not_copy_it() -> None:
     assert buffers.joined([DATA]) is DATA
 
 

@@ -112,7 +112,7 @@ def test_the_lint_for_task_apis_sees_through_import_aliases(tmp_path: Path) -> N
     assert len(_uses_of_the_task(tmp_path)) == 2
 
 
-async def test_a_direct_append_may_wait_for_notifications_before_it_has_a_task() -> None:
+async def test_an_eagerly_started_coroutine_can_wait_for_kernel_notifications() -> None:
     written = threading.Event()
     # The event loop itself writes only notifications that never block.
     channel = Mock(send=lambda message: threading.current_thread() is threading.main_thread() or written.wait())

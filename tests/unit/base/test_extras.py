@@ -21,7 +21,9 @@ def test_the_advice_warns_that_uv_removes_the_extras_that_are_not_named() -> Non
     ("module", "library"),
     [("fuseclient.pyfuse3_driver", "pyfuse3"), ("metrics.tracing", "opentelemetry.trace"), ("csi.api", "lightkube")],
 )
-def test_the_error_says_why_the_import_failed(monkeypatch: pytest.MonkeyPatch, module: str, library: str) -> None:
+def test_the_error_for_a_missing_optional_library_includes_the_import_failure(
+    monkeypatch: pytest.MonkeyPatch, module: str, library: str
+) -> None:
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, f"keelfs.{module}", raising=False)
     with pytest.raises(ClientError) as raised:

@@ -67,7 +67,7 @@ print("structlog" in sys.modules)
         ("log_as_library(); logging.basicConfig()", "WARNING:keelfs.test:99% full disk='sda'\n"),
     ],
 )
-def test_records_go_to_the_standard_library_until_structlog_is_configured(setup: str, expected: str) -> None:
+def test_log_records_go_to_stdlib_logging_until_structlog_is_configured(setup: str, expected: str) -> None:
     assert _stderr_of(setup) == expected
 
 

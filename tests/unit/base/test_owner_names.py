@@ -9,14 +9,14 @@ from keelfs.base.errors import ClientError
 from keelfs.base.owner_names import GROUPS, USERS, OwnerNames
 
 
-def test_names_and_numbers_translate_both_ways() -> None:
+def test_user_and_group_names_are_converted_to_ids_and_back() -> None:
     assert (USERS.name(0), GROUPS.name(0), USERS.name(2**32 - 5)) == ("root", "root", str(2**32 - 5))
     assert (USERS.number("root"), GROUPS.number("root"), USERS.number("4001")) == (0, 0, 4001)
     with pytest.raises(ClientError, match="no group 'no such'"):
         GROUPS.number("no such")
 
 
-def test_a_name_is_looked_up_once_and_cannot_control_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_names_are_cached_and_their_control_characters_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pwd.getpwuid", {7: Mock(pw_name="eve\x1b")}.pop)
     names = OwnerNames("user", wait_s=30)
     assert [names.name(7), names.name(7)] == ["eve\\x1b"] * 2

@@ -24,7 +24,7 @@ def test_delays_grow_up_to_the_cap_and_start_again_after_a_reset(policy: RetryPo
         backoff.reset()
 
 
-def test_the_delay_does_not_overflow_after_many_failures() -> None:
+def test_the_retry_delay_does_not_overflow_after_many_failures() -> None:
     assert RetryPolicy(1, 5).delay_s(10**9) == 5
 
 
@@ -35,7 +35,7 @@ def test_jitter_only_shortens_delays_and_is_reproducible() -> None:
     assert 3 <= min(delays_s) < 3.1 < 3.9 < max(delays_s) <= 4
 
 
-def test_no_delay_ends_after_the_deadline() -> None:
+def test_a_retry_backoff_never_waits_past_the_deadline() -> None:
     now_s = 100.0
     backoff = Backoff(RetryPolicy(1, 60, deadline_s=10), clock=lambda: now_s)
     while not backoff.is_exhausted:

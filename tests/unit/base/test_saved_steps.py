@@ -18,7 +18,7 @@ def result_in(parent: Path, new: object, task: object = "task") -> list[object]:
         return list(steps.once("step", lambda: [new]))
 
 
-def test_a_finished_step_is_reused_until_the_command_has_finished(tmp_path: Path) -> None:
+def test_the_saved_result_of_a_step_is_reused_until_the_command_finishes(tmp_path: Path) -> None:
     assert result_in(tmp_path, "end") == result_in(tmp_path, 2) == ["end"]
     (tmp_path / "other").touch()
     with saved_steps(tmp_path, "task", print) as steps:
@@ -46,14 +46,14 @@ def test_leftovers_of_an_interrupted_cleanup_are_not_reused(tmp_path: Path) -> N
     assert result_in(tmp_path, 2, "another") == [2]
 
 
-def test_a_different_task_and_a_concurrent_command_are_refused(tmp_path: Path) -> None:
+def test_saved_steps_cannot_be_used_concurrently_or_by_a_different_task(tmp_path: Path) -> None:
     with saved_steps(tmp_path, "task", print), pytest.raises(ClientError, match="wait until it has ended"):
         result_in(tmp_path, 1)
     with pytest.raises(ClientError, match="belongs to another"):
         result_in(tmp_path, 1, "another")
 
 
-def test_a_directory_that_others_can_write_is_refused(tmp_path: Path) -> None:
+def test_saved_steps_are_refused_in_a_directory_that_other_users_can_write(tmp_path: Path) -> None:
     result_in(tmp_path, 1)
     (tmp_path / FOLDER).chmod(0o770)
     with pytest.raises(ClientError, match="other users"):
@@ -74,7 +74,7 @@ def test_a_full_disk_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         result_in(tmp_path, 1)
 
 
-def test_a_directory_that_is_swapped_during_the_run_is_not_read(tmp_path: Path) -> None:
+def test_saved_steps_are_not_read_from_a_directory_swapped_in_during_the_command(tmp_path: Path) -> None:
     result_in(tmp_path / "hostile", "forged")
     with saved_steps(tmp_path, "task", print) as steps:
         (tmp_path / FOLDER).rename(tmp_path / "aside")

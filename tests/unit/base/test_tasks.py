@@ -46,7 +46,7 @@ async def test_close_returns_when_the_tasks_have_cleaned_up(caplog: pytest.LogCa
     assert (cleaned, len(tasks), caplog.records) == ([True], 0, [])
 
 
-async def test_wait_includes_tasks_that_start_meanwhile() -> None:
+async def test_waiting_for_background_tasks_includes_those_started_during_the_wait() -> None:
     tasks, generations = BackgroundTasks(), []
 
     async def spawn() -> None:
@@ -79,7 +79,7 @@ async def test_a_finished_task_does_not_count_as_busy() -> None:
     assert busy_states == [True, False]
 
 
-async def test_run_together_cancels_the_rest_on_the_first_error() -> None:
+async def test_tasks_that_run_together_are_cancelled_when_one_of_them_fails() -> None:
     unresolved: asyncio.Future[None] = asyncio.Future()
     with pytest.raises(ValueError, match="boom"):
         await run_together([asyncio.wait_for(unresolved, None), _fail()])

@@ -64,7 +64,7 @@ def test_the_table_compares_medians_and_shows_the_highest_memory_peak():
     ]
 
 
-def test_the_projection_uses_the_lowest_limit_that_applies_to_each_case():
+def test_the_benchmark_projects_throughput_from_the_bottleneck_of_each_case():
     fast = replace(SAMPLE, lock=0.01)
     text = tables.projection({("lock", "write"): [SAMPLE], ("lock", "cold"): [fast], ("lock", "cached"): [fast]})
     assert text.startswith("**A projection, not a measurement")
@@ -75,14 +75,14 @@ def test_the_projection_uses_the_lowest_limit_that_applies_to_each_case():
     ]
 
 
-def test_the_conditions_state_the_origin_of_the_juicefs_build():
+def test_the_benchmark_report_states_the_origin_of_the_juicefs_build():
     options = Namespace(rounds=3, scale=1, mount_options=[], origins="a third party's build")
     assert conditions(options, "JuiceFS 1.4.2").endswith("3 rounds. Origin of JuiceFS 1.4.2: a third party's build.")
     assert conditions(options, "").endswith("3 rounds.")
 
 
 @pytest.mark.parametrize("package", ["bench", "jepsen"])
-def test_the_caches_of_a_run_work_on_a_nearly_full_disk(package):
+def test_benchmarks_configure_their_caches_for_a_nearly_full_disk(package):
     program = f"import os, {package}; print(os.environ['KEELFS_CACHE_FREE'])"
     assert subprocess.check_output([sys.executable, "-Sc", program], env={}, cwd=DOCUMENT.parents[1]) == b"1%\n"
 

@@ -16,18 +16,18 @@ def test_the_search_finds_an_accelerator_count_that_stays_90_percent_busy(fed):
     assert 0.9 <= epoch.utilization == fed / count < 0.95
 
 
-def test_the_search_fails_if_the_accelerators_are_never_busy_enough():
+def test_the_dlio_benchmark_fails_if_the_accelerators_are_never_busy_enough():
     with pytest.raises(BenchError, match="90% busy"):
         most_accelerators(lambda _: Epoch(0.89, 1000), 100)
 
 
-def test_earlier_rows_are_kept_only_if_the_conditions_are_the_same():
+def test_earlier_benchmark_rows_are_kept_only_if_measured_under_the_same_conditions():
     earlier = table(["| a | 1 |", "| b | 2 |"], "12 cores")
     assert table(["| a | 3 |"], "12 cores", earlier) == table(["| a | 3 |", "| b | 2 |"], "12 cores")
     assert "| b |" not in table(["| a | 3 |"], "2 cores", earlier)
 
 
-def test_the_document_states_the_read_rate_of_each_training():
+def test_the_dlio_page_states_the_read_rate_of_each_training_workload():
     for training in TRAININGS:
         assert (
             f"| {training.title} | {training.h100_bytes_per_s / 1e6:,.0f} MB/s | {training.files} files" in DOCUMENT.read_text()

@@ -26,7 +26,7 @@ def run_phase(pattern: Pattern, phase: str, root: Path) -> None:
         run_jobs()
 
 
-def test_a_rank_uses_only_files_that_the_other_mount_wrote() -> None:
+def test_an_io500_rank_uses_only_files_that_the_other_mount_wrote() -> None:
     def parts(pattern: Pattern, phase: str, *mounts: str) -> set[tuple[object, ...]]:
         work = jobs(pattern, phase, [*map(Path, mounts)])
         return {(job.directory, job.stem, *(option for option in job.options if option.startswith("offset"))) for job in work}
@@ -36,7 +36,7 @@ def test_a_rank_uses_only_files_that_the_other_mount_wrote() -> None:
             assert parts(pattern, phase, "b", "a") == parts(pattern, pattern.phases[0], "a", "b")
 
 
-def test_two_read_epochs_are_scored_by_their_sum() -> None:
+def test_the_io500_benchmark_scores_two_read_epochs_by_their_total_time() -> None:
     def rounds(*seconds: float) -> list[dict[str, Sample]]:
         return [{phase: Sample(time, 0, 0) for phase, time in zip(LARGE.phases, seconds, strict=True)}]
 
@@ -47,7 +47,7 @@ def test_two_read_epochs_are_scored_by_their_sum() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("phase", SMALL.phases[1:])
-def test_a_lost_file_fails_the_run(phase: str, tmp_path: Path) -> None:
+def test_the_io500_benchmark_fails_if_a_file_is_missing(phase: str, tmp_path: Path) -> None:
     run_phase(SMALL, "write", tmp_path)
     (tmp_path / "shared/rank2.1").unlink()
     with pytest.raises(BenchError, match="No such file"):
@@ -57,7 +57,7 @@ def test_a_lost_file_fails_the_run(phase: str, tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("pattern", [LARGE, SHARED, SMALL], ids=lambda pattern: pattern.name)
 @pytest.mark.parametrize("end", [b"", b"?"], ids=["missing", "wrong"])
-def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: Path) -> None:
+def test_the_io500_benchmark_detects_a_corrupt_last_byte(pattern: Pattern, end: bytes, tmp_path: Path) -> None:
     run_phase(pattern, "write", tmp_path)
     run_phase(pattern, "read", tmp_path)
     file = max(tmp_path.glob("*/*"))
@@ -68,7 +68,7 @@ def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: P
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
+def test_the_io500_benchmark_measures_every_phase(tmp_path: Path) -> None:
     emulators.install()
     options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={tmp_path}", f"--minio={emulators.PREFIX}/bin/minio"
     process = subprocess.run([sys.executable, "-m", "bench.io500", *options], capture_output=True, text=True, check=False)

@@ -26,20 +26,20 @@ def errors_of(directory: Path, *phases: str) -> str:
     return "".join(Outcome(*json.loads(asyncio.run(rank.run(phase, "0")))).error for phase in phases for rank in ranks)
 
 
-def test_a_lost_shard_fails_the_commit(tmp_path: Path) -> None:
+def test_the_benchmark_job_fails_to_commit_a_checkpoint_with_a_missing_shard(tmp_path: Path) -> None:
     assert not errors_of(tmp_path, "prepare", "save")
     (tmp_path / SHARD).unlink()
     assert "shard-1" in errors_of(tmp_path, "commit")
 
 
 @pytest.mark.parametrize("size", [99, 100, 101])
-def test_a_shard_with_a_bad_end_fails_the_load(tmp_path: Path, size: int) -> None:
+def test_the_job_benchmark_detects_a_shard_whose_end_is_corrupt(tmp_path: Path, size: int) -> None:
     assert not errors_of(tmp_path, "prepare", "save", "commit", "load")
     (tmp_path / SHARD).write_bytes((tmp_path / SHARD).read_bytes()[: size - 1] + b"?")
     assert SHARD in errors_of(tmp_path, "load")
 
 
-def test_only_a_finished_phase_has_figures() -> None:
+def test_the_job_benchmark_reports_measurements_only_for_finished_phases() -> None:
     counts = Counter({"request create": 4, "notification inval_entry": 9, "notification recall": 5, "lost a": 2})
     sample = Sample(7, 0, (1, "create"), 0.01, 0.02, 3, counts)
     phases = {"save": [sample], "commit": [sample, sample._replace(unfinished=1)], "load": []}
@@ -51,7 +51,7 @@ def test_only_a_finished_phase_has_figures() -> None:
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
+def test_the_job_benchmark_measures_every_phase(tmp_path: Path) -> None:
     emulators.install()
     command = [sys.executable, "-m", "bench.job", "--systems=keelfs,simulated", "--mounts=2", "--steps=1", "--pause=0"]
     command += [f"--home={tmp_path}", f"--chart={tmp_path}/job.svg", f"--minio={emulators.PREFIX}/bin/minio"]

@@ -28,11 +28,11 @@ from tests.kit.real import programs
         (Figure("lock", "s/GB", 0.3), "| lock | 0.3 s/GB |  |  |"),
     ],
 )
-def test_the_ratio_of_a_figure_is_inverted_only_for_times(figure, row):
+def test_the_models_benchmark_inverts_a_ratio_only_for_durations(figure, row):
     assert table([figure]).endswith(row)
 
 
-def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
+def test_recording_one_benchmark_part_keeps_the_results_of_the_other_parts(tmp_path):
     document = tmp_path / "benchmarks.md"
     document.write_text("before\n<!-- models: begin -->\n<!-- models: end -->\nafter\n")
     add = partial(record.add, file=tmp_path / "recorded.json", document=document)
@@ -44,7 +44,7 @@ def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
     assert text.endswith("- `warm`: second run\n- `cold`: first run\n\n<!-- models: end -->\nafter\n")
 
 
-def test_every_part_is_described_and_in_a_table():
+def test_every_part_of_the_model_benchmark_is_documented_and_has_a_results_table():
     assert [part for parts in record.TABLES.values() for part in parts] == list(PARTS)
     text = page_of("models").read_text().partition("## Model data")[2]
     assert re.findall(r"^\| `(\w+)` \|", text.partition("<!-- models: begin -->")[0], re.MULTILINE) == list(PARTS)

@@ -12,7 +12,9 @@ from bench import read_scaling
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.needs("cgroups")
-def test_a_tiny_run_looks_up_names_at_followers_and_a_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_read_scaling_benchmark_measures_lookups_at_followers_and_a_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(read_scaling, "_FILES", [b"a", b"b"])
     monkeypatch.setattr(read_scaling, "_LEASE_S", 3600)  # a busy machine may renew late
     runs = read_scaling.measure(tmp_path, sizes=(1, 4), quota=0.15, seconds=2, rounds=1)

@@ -14,7 +14,7 @@ def git(checkout: Path, *words: str) -> str:
     return subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def test_a_table_names_its_commit_and_says_if_the_code_was_changed(tmp_path: Path) -> None:
+def test_a_benchmark_table_records_its_commit_and_any_uncommitted_code_changes(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
     (document := tmp_path / "docs/benchmarks.md").write_text(recording.page_of("data").read_text())
     (tmp_path / "code.py").write_text("")
@@ -31,7 +31,7 @@ def test_a_table_names_its_commit_and_says_if_the_code_was_changed(tmp_path: Pat
     assert recording.recorded("data", document) == "new"
 
 
-def test_every_table_has_a_commit() -> None:
+def test_every_benchmark_table_names_the_commit_that_was_measured() -> None:
     for page in recording.PAGES:
         tables = set(re.findall(r"<!-- (.+): begin -->", page.read_text())) - {"commits"}
         assert set(recording.commits(page)) == tables

@@ -20,7 +20,7 @@ def write(top: Path, **numbers: int) -> None:
 
 
 @pytest.mark.parametrize("head", [1, 2])
-def test_the_drill_accepts_a_prefix_of_the_written_files(home: Path, head: int) -> None:
+def test_the_recovery_benchmark_accepts_a_prefix_of_the_written_files(home: Path, head: int) -> None:
     write(home, **{"0": 0, "1": 1, "head": head, ".draft": 2})
     assert drill.compare_files("tenant", home, range(3)) == 2
 

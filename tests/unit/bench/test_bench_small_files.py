@@ -16,7 +16,9 @@ def words(chart: Path) -> list[str | None]:
 
 
 @pytest.mark.full
-def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_the_small_files_benchmark_measures_every_row_and_draws_a_chart(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     assert small_files.main(["--scale=0.01", "--rounds=2"]) == 0
     output = capsys.readouterr()
     assert "bench:" not in output.err
@@ -25,7 +27,7 @@ def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureF
     assert {"default", "-o dirsync", "rename, 16 threads"} < {*words(tmp_path / "speed.svg")}
 
 
-def test_a_row_states_whether_it_compares_speeds_or_times() -> None:
+def test_a_benchmark_row_states_whether_it_compares_speeds_or_times() -> None:
     rows = [str(compare("work", [3e-6] * 2, [6e-6] * 2)) for compare in (small_files.faster, snapshots.compared)]
     assert rows == ["| work | 3 | 6 | 2.00 | speeds |", "| work | 3 | 6 | 0.50 | times |"]
 

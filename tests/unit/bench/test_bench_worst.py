@@ -15,12 +15,12 @@ from keelfs.core import model
 from keelfs.core.lock import locks
 
 
-def test_every_operation_and_admin_call_has_a_row_or_a_reason():
+def test_every_operation_and_admin_call_has_a_worst_case_benchmark_or_an_exemption():
     assert sorted(names()) == sorted([*WORST, *[name for group in WITHOUT_ROW.values() for name in group]])
 
 
 @pytest.mark.full
-def test_a_small_trial_measures_every_row_and_checks_the_volume(tmp_path):
+def test_the_worst_case_benchmark_measures_every_input(tmp_path):
     with (
         running_leader(tmp_path) as leader,
         # The inputs take their sizes from these limits. The server is another process, and keeps the real ones.

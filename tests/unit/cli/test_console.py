@@ -66,7 +66,7 @@ def test_a_progress_title_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
         assert SAFE in screen.getvalue()
 
 
-def test_json_keeps_every_byte(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_preserves_every_byte_of_a_file_name(capsys: pytest.CaptureFixture[str]) -> None:
     name = os.fsencode(HOSTILE.replace("\udcff", "")) + b"\xff"
     console.emit_json({"name": name})
     output = capsys.readouterr().out
@@ -137,7 +137,7 @@ def test_a_terminal_shows_the_progress_of_an_unknown_total(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("count", [1, 501])
-def test_a_table_breaks_no_value_at_80_columns(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+def test_a_table_wraps_at_80_columns_without_splitting_a_value(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     monkeypatch.setattr(
         terminal,
         "out",

@@ -72,7 +72,7 @@ def test_offline_commands_leave_nothing_that_belongs_to_root(home: Path) -> None
 
 
 @in_own_thread
-def test_ownership_is_kept_if_a_command_replaces_the_directory_and_fails(home: Path) -> None:
+def test_the_data_directory_keeps_its_owner_if_a_command_replaces_it_and_then_fails(home: Path) -> None:
     def replace_and_fail() -> None:
         with preserving_owner(home):
             link_guard.move_aside(home, home.with_name("old"))
@@ -85,7 +85,9 @@ def test_ownership_is_kept_if_a_command_replaces_the_directory_and_fails(home: P
 
 
 @in_own_thread
-def test_roots_older_files_and_link_targets_are_not_chowned(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restoring_ownership_skips_link_targets_and_files_that_root_already_owned(
+    home: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (secrets := home.with_name("secrets")).mkdir()
     for file in (secrets / "one", secrets / "two", home / "older"):
         file.touch()
@@ -98,7 +100,7 @@ def test_roots_older_files_and_link_targets_are_not_chowned(home: Path, capsys: 
 
 
 @in_own_thread
-def test_roots_older_file_is_not_chowned_if_renamed_during_the_command(home: Path) -> None:
+def test_an_existing_root_owned_file_is_not_chowned_if_renamed_during_a_command(home: Path) -> None:
     (secret := home / "secret").touch()
     os.utime(secret, (0, 0))
     with preserving_owner(home):
@@ -170,7 +172,7 @@ def test_root_does_not_follow_a_symlink_planted_during_the_command(
 
 
 @in_own_thread
-def test_the_guard_covers_submounts_and_does_not_propagate_to_the_host(home: Path) -> None:
+def test_symlink_protection_covers_submounts_and_does_not_propagate_to_the_host(home: Path) -> None:
     def mount(place: Path) -> None:
         place.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", place], check=True)
@@ -203,7 +205,7 @@ def test_without_cap_sys_admin_root_may_use_only_its_own_directories(home: Path,
 
 
 @in_own_thread
-def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_still_follows_symlinks_in_a_venv_beside_the_data_directory(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (home / "venv").mkdir()
     (python := home / "venv/python").symlink_to(sys.executable)
     monkeypatch.setattr(sys, "prefix", str(python.parent))
@@ -212,7 +214,9 @@ def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, 
 
 
 @in_own_thread
-def test_a_checkout_beside_the_directory_keeps_its_links(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_symlink_guard_does_not_break_symlinks_in_a_neighboring_source_checkout(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (package := home / "raft").symlink_to("/")
     monkeypatch.setattr(link_guard, "__file__", str(home / "base/link_guard.py"))
     with preserving_owner(home / "n1"):
@@ -220,7 +224,9 @@ def test_a_checkout_beside_the_directory_keeps_its_links(home: Path, monkeypatch
 
 
 @in_own_thread
-def test_a_guard_that_would_cover_the_installation_is_refused(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_symlink_guard_refuses_a_directory_that_contains_the_keelfs_installation(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     home.parent.chmod(0o1777)
     monkeypatch.setattr(sys, "prefix", str(home.with_name("venv")))
     with pytest.raises(ClientError, match="is installed there"), preserving_owner(home):
@@ -228,7 +234,7 @@ def test_a_guard_that_would_cover_the_installation_is_refused(home: Path, monkey
 
 
 @in_own_thread
-def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> None:
+def test_root_follows_no_symlink_in_a_user_owned_subdirectory_of_its_data_directory(home: Path) -> None:
     home = home.rename(home.with_name("wal"))
     home.parent.chmod(0o755)
     with preserving_owner(home.parent):
@@ -238,7 +244,9 @@ def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> N
 
 @pytest.mark.parametrize("data", ["{home}/n1", "../n1"])
 @in_own_thread
-def test_paths_from_the_working_directory_are_guarded(home: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_does_not_follow_a_users_symlink_through_a_relative_path(
+    home: Path, data: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (home / "here").mkdir()
     monkeypatch.chdir(home / "here")
     with preserving_owner(Path(data.format(home=home))):

@@ -58,7 +58,7 @@ def test_a_file_may_be_called_help(run: Run) -> None:
     assert "Usage" not in run("cluster certs show help")[1]
 
 
-def test_version_is_a_command(run: Run) -> None:
+def test_the_version_command_prints_the_version(run: Run) -> None:
     assert run("version") == run("-V") == (0, f"keelfs {__version__}\n")
 
 
@@ -90,7 +90,7 @@ def test_a_mistyped_command_gets_a_suggestion(run: Run, line: str, suggestion: s
         "server --data d --insecure --changelog-size 102400",
     ],
 )
-def test_a_small_size_needs_a_unit(run: Run, line: str) -> None:
+def test_a_small_size_argument_without_a_unit_is_refused(run: Run, line: str) -> None:
     code, output = run(line)
     assert (code, "add a unit" in output) == (2, True), output
 
@@ -121,7 +121,9 @@ def test_a_failed_set_up_leaves_a_single_server_usable(run: Run) -> None:
     assert run("server --data d --insecure")[0] == 0
 
 
-def test_init_advises_systemctl_for_a_node_in_the_units_directory(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_suggests_systemctl_if_the_data_is_where_the_systemd_unit_expects_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(node_directory, "_UNIT_DIRECTORY", Path.cwd() / "lib", raising=False)
     init = "cluster init --name n1 --listen 127.0.0.1:1 --insecure --data"
     assert "start it with: systemctl enable --now keelfs-meta@d " in run(f"{init} lib/d")[1]

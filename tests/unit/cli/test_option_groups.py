@@ -18,7 +18,7 @@ class Options:
     name: list[str] | None = None
 
 
-def test_the_fields_of_a_group_have_their_declared_types() -> None:
+def test_option_group_fields_are_parsed_into_their_declared_types() -> None:
     app = typer.Typer()
 
     @app.command(cls=Command)

@@ -33,7 +33,7 @@ def mounts_in(monkeypatch: pytest.MonkeyPatch, *readings: str, is_passed: bool =
     return MountedTree(volumes, is_passed=is_passed).mounts_of(os.getpid(), 0)
 
 
-def test_without_a_descriptor_every_mount_of_the_directory_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_mount_of_a_directory_is_checked_if_the_caller_passes_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = mounts_in(monkeypatch, DATA + COVER + SECOND)
     assert mounts.read_only_part("/a/", 5) == ""
     for place in ("/", "/a b/", "/a b/c/"):
@@ -72,7 +72,7 @@ def test_reading_slow_mount_tables_is_rate_limited(monkeypatch: pytest.MonkeyPat
     assert pauses_s == [5] * 15
 
 
-def test_a_long_root_with_many_inner_mounts_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parsing_a_mount_table_with_a_long_path_and_many_submounts_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     covers = "".join(f"{number} 2 0:5 / /data/{number} rw - tmpfs tmpfs rw\n" for number in range(3, 99))
     assert not mounts_in(monkeypatch, DATA.replace(" / ", f" {'/deep' * 20_000} ") + covers).roots
 

@@ -43,7 +43,7 @@ async def test_a_channel_closed_during_the_attach_leaks_no_session(
     assert session.close.call_count == 2 * servers_answer
 
 
-async def test_a_session_remembers_a_large_listing_of_hard_links() -> None:
+async def test_a_user_session_keeps_access_to_the_inodes_of_a_large_listing() -> None:
     listing = pb.Response()
     for ino in range(2, 60_000, 2):
         listing.entries.add(ino=ino, attr=bytes(ATTR_BYTES))
@@ -86,7 +86,7 @@ async def test_a_channel_tries_to_open_its_session_only_once(monkeypatch: pytest
     assert attach.call_count == 1
 
 
-async def test_the_event_loop_runs_between_the_listings_of_commands() -> None:
+async def test_concurrent_listings_for_user_commands_yield_to_the_event_loop() -> None:
     listing, turns = pb.Response(entries=[{"ino": 2}]), asyncio.Lock()
     session = UserSession(Mock(root=1, read=AsyncMock(return_value=listing)), pb.Cred(uid=1, skip_checks=True))
     tasks = [asyncio.create_task(session.relay(pb.Request(readdir=pb.ReadDir(ino=1)), turns)) for _ in range(16)]

@@ -95,7 +95,9 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("after_takeover", [False, True])
-async def test_unlinking_the_source_from_any_thread_waits_until_the_copy_is_durable(tree: Tree, after_takeover: bool) -> None:
+async def test_a_move_across_a_junction_unlinks_the_source_only_after_the_copy_is_durable(
+    tree: Tree, after_takeover: bool
+) -> None:
     junctions = await tree.begin_move()
     if after_takeover:
         junctions = tree.worker()
@@ -108,7 +110,7 @@ async def test_unlinking_the_source_from_any_thread_waits_until_the_copy_is_dura
     assert not junctions.volumes.moves
 
 
-async def test_a_copy_that_is_set_aside_blocks_the_removal_of_only_its_source(tree: Tree) -> None:
+async def test_a_move_across_a_junction_keeps_the_source_file_if_the_copy_is_set_aside(tree: Tree) -> None:
     junctions = await tree.begin_move()
     async with tree.inner.away():
         await tree.inner.one.write("to/f", DATA)

@@ -29,11 +29,11 @@ from keelfs.client.junctions import walks
         pytest.param(b"find " + b"a" * 16_375 + b" -xdev", True, id="between two pieces"),
     ],
 )
-def test_one_file_system_options_are_recognized(command: bytes, stays: bool) -> None:
+def test_options_that_keep_a_command_on_one_file_system_are_recognized(command: bytes, stays: bool) -> None:
     assert walks.stays_on_one_file_system(io.BytesIO(command.replace(b" ", b"\0") + b"\0")) == stays
 
 
-def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_pid(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_junction_stops_find_xdev_after_a_takeover_but_not_a_reused_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     command = ["find", "-c", "echo; read", "-xdev"]
     with subprocess.Popen(command, executable="bash", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as walker:
         assert walker.stdout is not None
@@ -46,7 +46,7 @@ def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_pid(monkeypatch
         asyncio.run(earlier.check(walker.pid, "above"))
 
 
-def test_a_huge_command_line_takes_little_memory() -> None:
+def test_checking_a_callers_huge_command_line_takes_little_memory() -> None:
     command = ["find", "-c", "echo; read", *["ab"] * 100_000, "-xdev"]
     with subprocess.Popen(command, executable="bash", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as walker:
         assert walker.stdout is not None
@@ -61,7 +61,9 @@ def test_a_huge_command_line_takes_little_memory() -> None:
 
 
 @pytest.mark.parametrize(("arguments", "is_paced"), [(10, False), (100_000, True)])
-def test_only_long_command_lines_are_paced(monkeypatch: pytest.MonkeyPatch, arguments: int, is_paced: bool) -> None:
+def test_parsing_a_callers_command_line_is_rate_limited_only_if_the_line_is_long(
+    monkeypatch: pytest.MonkeyPatch, arguments: int, is_paced: bool
+) -> None:
     monkeypatch.setattr(walks, "_PACE", pace := Mock())
     assert not walks.stays_on_one_file_system(io.BytesIO(b"rm" + b"\0a" * arguments))
     assert pace.take.called == is_paced

@@ -55,7 +55,7 @@ async def test_only_the_most_recently_read_files_stay_open(meta: LocalMeta, monk
     assert opened == [a, b, c, b]
 
 
-def test_kernels_that_can_deadlock_without_opens_are_recognized() -> None:
+def test_kernels_that_can_deadlock_when_fuse_open_is_skipped_are_recognized() -> None:
     assert all(map(is_safe_without_opens, ("5.4.0", "6.8.0-51-generic", "6.18.3", "7.3.0-fc")))
     assert not any(map(is_safe_without_opens, ("6.9-rc1", "6.14.0-37-generic", "6.18.2")))
 

@@ -105,7 +105,7 @@ def test_the_sampling_interval_grows_under_load_and_shrinks_afterwards() -> None
     assert [sample.weight for sample in meter.samples if sample.uid == 7] == [1] * 8
 
 
-def test_waiting_requests_are_cache_misses_and_lock_waits_are_not_hangs() -> None:
+def test_statistics_count_waiting_requests_as_cache_misses_but_no_lock_wait_as_a_hang() -> None:
     meter = make_meter()
     answer(meter, "lookup", 0.00001)
     meter.begin("a", (meter.lanes["setlkw"].waiting, 10.0, ROOT, None, 0, 0))
@@ -161,7 +161,7 @@ def test_only_real_store_failures_count_as_errors(error: Exception, attempts: in
     assert (sum(report.store["get"].counts), report.store_errors["get"]) == (attempts, errors)
 
 
-async def test_round_trips_leave_out_locks_and_count_a_batch_once() -> None:
+async def test_round_trip_statistics_exclude_lock_waits_and_count_a_batch_once() -> None:
     session = Session(FrameLimits())
     session.round_trips = Durations()
     session.submit(pb.Request(getattr=pb.GetAttr(ino=1)), change=False, asked_s=9.0)
@@ -216,7 +216,7 @@ async def test_inode_paths_survive_removals_and_a_lost_connection() -> None:
     assert paths.of(6).endswith("/b/a/b")
 
 
-async def test_a_name_that_is_in_doubt_still_gives_its_path() -> None:
+async def test_statistics_resolve_a_path_through_a_possibly_stale_cached_name() -> None:
     """A refused rmdir puts the name in doubt, perhaps before the log has described the requests below it."""
     dirs = DirCache()
     dirs.set(ROOT, DirItem(b"d", 2, DIRECTORY, 0, None))
@@ -240,7 +240,7 @@ async def test_a_profile_reports_the_shorter_span_when_the_sample_ring_is_full()
     assert SAMPLES_MAX / 100 - 1 < (until_ns - since_ns) / 1e9 < SAMPLES_MAX / 100 + 90
 
 
-def test_time_usage_counts_only_the_time_within_the_span() -> None:
+def test_time_usage_excludes_time_spent_before_the_measured_interval() -> None:
     hanging = LoggedOperation(0, "fsync", "waiting", 40.0, 10.0, 30.0, 1, "db", 0, "/mnt/f", "", 0)
     fast = LoggedOperation(35 * 10**9, "lookup", "ok", 0.001, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0, 1000)
     lock = LoggedOperation(35 * 10**9, "setlkw", "ok", 2.0, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0)
@@ -401,7 +401,7 @@ def test_a_job_or_pod_is_identified_from_the_cgroup_or_environment(tmp_path: Pat
     assert job_of(str(tmp_path)) == job
 
 
-def test_users_are_reported_by_their_share_until_they_are_idle() -> None:
+def test_mount_reports_rank_users_by_activity_and_omit_idle_users() -> None:
     meter = make_meter()
     for number in range(40_000):
         answer(meter, "getattr", 1e-5, uid=7 if number < 10_000 else 8)

@@ -23,7 +23,7 @@ def client(settled: asyncio.Future[None] | None = None, dirty: int = 0) -> Any:
 
 
 @pytest.mark.parametrize("waiting", ["the mounted volume", "an attached one", "one that is closing"])
-async def test_the_status_is_done_only_when_the_servers_have_every_change(
+async def test_a_mount_reports_its_data_as_stored_only_when_the_servers_have_every_change(
     home: Path, monkeypatch: pytest.MonkeyPatch, waiting: str
 ) -> None:
     monkeypatch.setattr(storing_status, "INTERVAL_S", 0.01)

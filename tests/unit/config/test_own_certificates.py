@@ -63,7 +63,7 @@ def test_generated_keys_are_readable_only_by_their_owner(home: Path) -> None:
     assert stat.S_IMODE(own_certificates.authority().stat().st_mode) == 0o700
 
 
-def test_a_second_start_keeps_the_files_and_renews_expiring_certificates(home: Path) -> None:
+def test_a_server_restart_keeps_its_certificates_unless_they_expire_soon(home: Path) -> None:
     certificate = Path(own_certificates.of_node("server").cert)
     before = certificate.read_bytes()
     own_certificates.of_node("server")
@@ -81,7 +81,7 @@ def test_a_damaged_credentials_note_is_ignored(home: Path, text: str) -> None:
     assert own_certificates.remembered([ADDRESS]) is None
 
 
-def test_credentials_notes_with_missing_certificates_are_removed(home: Path) -> None:
+def test_remembered_credentials_are_removed_if_their_certificate_files_are_missing(home: Path) -> None:
     own_certificates.remember([ADDRESS], Note("/gone/ca.crt", "/gone/admin.crt", "/gone/admin.key"))
     assert own_certificates.remembered([ADDRESS]) is None
     own_certificates.remember(["127.0.0.1:1"], create_certificates())
@@ -109,7 +109,7 @@ def test_a_server_starts_for_a_user_whose_home_cannot_be_read(home: Path) -> Non
     assert own_certificates.remembered([ADDRESS]) is None
 
 
-def test_a_server_start_reads_a_bounded_number_of_credentials_notes(home: Path) -> None:
+def test_remembering_credentials_reads_a_bounded_number_of_existing_records(home: Path) -> None:
     note = create_certificates()
     own_certificates.remember([f"127.0.0.1:{port}" for port in range(1000, 1500)], note)
     with mock.patch("json.loads", wraps=json.loads) as parsed:

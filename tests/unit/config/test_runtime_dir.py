@@ -17,7 +17,7 @@ def test_private_dir_is_created_with_mode_0700_and_reused(tmp_path: Path) -> Non
     assert private_dir(directory) == directory
 
 
-def test_a_planted_symbolic_link_is_refused(tmp_path: Path) -> None:
+def test_a_symlink_planted_as_the_runtime_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "theirs").mkdir(mode=0o700)
     (tmp_path / "keelfs").symlink_to("theirs")
     with pytest.raises(ClientError, match="only you can access"):

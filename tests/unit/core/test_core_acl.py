@@ -142,7 +142,7 @@ def test_an_acl_entry_without_an_id_matches_no_group() -> None:
     assert not acl.permits(entries, 4, 9, 5, {0xFFFFFFFF}.__contains__)
 
 
-def test_a_barring_group_can_deny_access_but_never_grants_it() -> None:
+def test_a_deny_only_group_can_restrict_acl_access_but_never_grants_it() -> None:
     rows = (acl.USER_OBJ, 7, 0), (acl.GROUP_OBJ, 4, 0), (acl.GROUP, 3, 8), (acl.MASK, 7, 0), (acl.OTHER, 5, 0)
     entries = tuple(acl.AclEntry(*row) for row in rows)
     assert [acl.permits(entries, want, 9, 5, {6}.__contains__, (8,)) for want in (4, 2, 1)] == [False, False, True]

@@ -35,7 +35,7 @@ def test_a_client_cannot_hide_a_change_behind_an_old_ctime() -> None:
 
 
 @pytest.mark.parametrize("valid", [SetAttrValid.CTIME, SetAttrValid.KILL_SUIDGID])
-def test_an_append_only_file_accepts_what_the_kernel_sends_with_a_write(valid: int) -> None:
+def test_an_append_only_file_allows_the_setattr_that_accompanies_a_write(valid: int) -> None:
     script = after("create /f 0644")
     script.run("flags /f a")
     assert script.setattr("/f", valid).startswith("ok")

@@ -8,7 +8,7 @@ from keelfs.core.lock.locks import F_WRLCK
 from tests.kit.core.core_world import World
 
 
-def test_a_directory_that_moves_within_an_entry_charges_its_new_parents() -> None:
+def test_usage_follows_a_directory_that_is_renamed_in_the_middle_of_a_log_entry() -> None:
     world = World()
     old, new = (world.inode_of(MkDir(world.root, name, 0o755, 0, ROOT)).ino for name in (b"old", b"new"))
     moved = world.inode_of(MkDir(old, b"moved", 0o755, 0, ROOT)).ino

@@ -55,7 +55,7 @@ def world() -> Iterator[Tenant]:
     check_reload(tenant.txn)
 
 
-def test_removing_frees_every_quota_and_restoring_can_be_refused(world: Tenant) -> None:
+def test_a_trashed_file_frees_its_quota_and_cannot_be_restored_while_the_quota_is_full(world: Tenant) -> None:
     world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, Limits(bytes=MIB)))
     for kind in (e.QUOTA_USER, e.QUOTA_GROUP):
         world.serve(e.SetQuota(world.volume, kind, 7, Limits(bytes=MIB, inodes=1)))

@@ -140,7 +140,7 @@ def test_decoding_arbitrary_bytes_raises_only_corrupt_state(name: str, value: by
 
 
 @pytest.mark.parametrize("name", sorted(set(DECODERS) - {"key"}))
-def test_an_empty_value_or_unknown_version_is_corrupt(name: str) -> None:
+def test_decoding_an_empty_value_or_unknown_version_raises_corrupt_state(name: str) -> None:
     for value in (b"", b"\x7f" * 91, b"\xff" * 13):
         with pytest.raises(CorruptState):
             DECODERS[name](value)

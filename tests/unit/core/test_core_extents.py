@@ -67,7 +67,7 @@ def test_rewriting_one_page_does_not_grow_a_chunk() -> None:
     assert len(value) == 1 + 3 * extents.RECORD_BYTES
 
 
-def test_splice_does_not_mistake_other_fields_for_a_slice_number() -> None:
+def test_splicing_extents_does_not_mistake_other_fields_for_a_slice_number() -> None:
     """Slices still in use are found by a byte search, which must ignore matches outside the slice number field."""
     number = 5 << 32 | 5
     value = extents.splice(extents.EMPTY, Extent(0, 100, number, 0, 100, False)).value

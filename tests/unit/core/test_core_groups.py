@@ -73,7 +73,7 @@ def test_every_operation_allocates_ids_from_the_stripes_of_its_group() -> None:
         assert {number // numbers.STRIPES.get(key, 1) % numbers.GROUPS_MAX + 1 for number in ids} == {5}, key
 
 
-def test_a_catalog_name_has_one_volume_and_only_a_later_move_changes_its_group() -> None:
+def test_the_catalog_reassigns_a_volume_name_to_another_group_only_for_a_newer_move() -> None:
     """Invariant G2."""
     world = World()
     world.serve(e.JoinCatalog(1, ()))

@@ -55,7 +55,7 @@ def test_a_late_append_causes_a_conflict_only_if_another_session_also_wrote(othe
     assert world.apply(late(world, write(ino), seen_version))[0].errno == (0 if other_write == "none" else errno.EIO)
 
 
-def test_only_late_changes_of_contents_are_recorded() -> None:
+def test_late_write_records_omit_timely_writes_and_attribute_changes() -> None:
     world = World()
     ino, _ = make(world)
     world.send(write(ino))
@@ -75,7 +75,7 @@ def test_a_late_commit_to_a_file_of_another_volume_fails_with_enoent() -> None:
     assert other.apply(late(other, write(ino), seen_version))[0].errno == errno.ENOENT
 
 
-def test_a_full_late_write_page_evicts_the_least_recently_written_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_table_of_late_writes_evicts_the_least_recently_written_file_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(late_writes, "PAGES", 1)
     monkeypatch.setattr(late_writes, "PAGE_FILES", 2)
     world = World()

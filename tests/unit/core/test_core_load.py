@@ -202,7 +202,7 @@ def test_a_loaded_trash_entry_with_an_unknown_origin_is_marked_as_gone() -> None
     assert trash.origin_of(entry.name, None) == (trash.GONE | 4711, b"f")
 
 
-def test_an_attribute_that_cannot_be_set_cannot_be_loaded() -> None:
+def test_loading_a_dump_refuses_an_unsupported_xattr() -> None:
     world, volume = start_load()
     assert put(world, volume, 0, ROOT, file(xattrs=[Xattr(name=b"system.a", value=b"1")])).errno == errno.EOPNOTSUPP
 
@@ -247,7 +247,7 @@ def test_a_load_does_not_begin_with_an_invalid_header(dump: str, nodes_max: int,
     assert World().serve(e.BeginLoad("new", "{}", dump, nodes_max, origins(*numbers))).errno == errno.EINVAL
 
 
-def test_each_dump_origin_gets_a_new_number_until_the_numbers_run_out() -> None:
+def test_loading_a_dump_renumbers_its_data_origins_and_fails_if_numbers_run_out() -> None:
     world = World()
     volume = world.serve(e.BeginLoad("new", "{}", "d", 2, origins(0, 5))).first
     stored = json.loads(reads.volume_by_name(world.txn, "new").settings_json)["origins"]
@@ -264,7 +264,7 @@ def loaded(world: World, path: bytes) -> Inode:
     return reads.resolve(world.txn, reads.volume_by_name(world.txn, "new").root, path)
 
 
-def test_a_loaded_file_may_continue_in_the_next_batch() -> None:
+def test_a_file_can_span_two_batches_when_a_dump_is_loaded() -> None:
     world, volume = start_load()
     put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
     continuation = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
@@ -273,7 +273,7 @@ def test_a_loaded_file_may_continue_in_the_next_batch() -> None:
     assert put(world, volume, 2, continuation).errno == errno.EINVAL
 
 
-def test_devices_owners_and_hard_links_are_loaded() -> None:
+def test_loading_a_dump_restores_devices_and_hard_links_with_their_owners() -> None:
     world, volume = start_load()
     nodes = [Node(name=b"c", mode=0o20600, rdev=259, uid=7), Node(name=b"p", mode=0o10600, rdev=259, uid=8)]
     nodes += [Node(name=name, mode=0o40755, uid=uid) for name, uid in ((b"d", 7), (b"e", 8))]
@@ -282,7 +282,7 @@ def test_devices_owners_and_hard_links_are_loaded() -> None:
     assert (loaded(world, b"e/c").rdev, loaded(world, b"p").rdev) == (259, 0)
 
 
-def test_the_digests_of_slices_are_loaded() -> None:
+def test_loading_a_dump_restores_the_digests_of_slices() -> None:
     world, volume = start_load()
     chunk = LoadedChunk(0, extent(), (), ((7, bytes(32)),))
     nodes = (LoadedNode(0, b"", 0o40755, *[0] * 7), LoadedNode(0, b"f", 0o100644, 0, 0, 5, 0, 0, 0, 0, (chunk,)))

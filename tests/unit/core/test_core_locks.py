@@ -251,7 +251,7 @@ def test_a_cancelled_lock_wait_leaves_no_state() -> None:
     assert world.ask(world.session, e.CancelLock(seq))[1].count == 1
 
 
-def test_cancelling_after_the_grant_keeps_the_lock() -> None:
+def test_cancelling_a_lock_request_that_was_already_granted_keeps_the_lock() -> None:
     world = LockWorld()
     world.lock(world.session, 1)
     seq, _ = world.lock(world.session, 2, wait=True)
@@ -581,7 +581,7 @@ def test_operations_on_encoded_locks_match_those_on_decoded_locks(owners: int) -
         assert set(stored.dequeued) == set(before.waiters) - set(expected.waiters)
 
 
-def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_granting_locks_does_not_compare_every_held_lock_with_every_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lock, "blocks", pytest.fail)
     held = tuple(Lock(1, owner, F_RDLCK, 0, LAST, 0) for owner in range(locks.HELD_MAX))
     waiters = tuple(locks.Waiter(at, Lock(2, at, at % 2, 0, LAST, 0)) for at in range(locks.WAITERS_MAX))

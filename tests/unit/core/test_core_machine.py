@@ -314,7 +314,7 @@ def replayed(log: list[Entry]) -> DictTxn:
 
 
 @pytest.mark.budget(full_s=30)
-def test_random_operations_match_the_model(budget: Budget) -> None:
+def test_random_core_operations_match_the_model(budget: Budget) -> None:
     budget.run_machine(CoreAgainstModel, steps=40)
 
 

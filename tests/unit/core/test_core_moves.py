@@ -107,7 +107,7 @@ async def test_a_volume_moves_back_and_forth_through_many_faults(budget: Budget)
 
 
 @pytest.mark.full
-async def test_the_target_deletes_its_records_of_received_keys_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_move_target_deletes_its_records_of_received_keys_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each step restarted the scan at the first record, and had to skip all deleted ones."""
     cluster, starts, scan = Cluster(3), list[bytes](), DictTxn.scan
 
@@ -158,7 +158,7 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
 
-def test_an_outdated_copy_is_removed_only_if_owner_and_catalog_agree() -> None:
+def test_an_outdated_volume_copy_is_removed_only_if_its_new_group_and_the_catalog_agree() -> None:
     cluster = Cluster(3, steps=0)
     group = cluster.groups[1]
     created_ns = reads.volume(group.txn, cluster.volume).created_ns
@@ -404,7 +404,7 @@ async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
     assert invariants.check(target.txn) == []
 
 
-async def test_versions_and_numbers_still_grow_after_a_move() -> None:
+async def test_versions_and_inode_and_slice_numbers_keep_increasing_after_a_volume_move() -> None:
     cluster = Cluster(2, steps=3)
     cluster.groups[1].index = 1_000_000
     cluster.busy = False

@@ -137,7 +137,7 @@ def test_files_with_several_names_can_be_exchanged_between_directories() -> None
     assert (script.run("paths /f"), script.run("paths /d/g2")) == ("/f /d/g", "/d/g2")
 
 
-def test_a_directory_that_moves_down_leaves_room_for_leased_levels(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rename_reserves_depth_for_subdirectories_created_under_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     script = after("mkdir /a 0755; mkdir /b 0755; mkdir /leaf 0755; mkdir /tree 0755; mkdir /tree/d 0755; mkdir /a/x 0755")
     monkeypatch.setattr(rename, "DEPTH_MAX", LEASED_LEVELS + 2)
     assert script.run("rename /tree /a/tree") == "ENAMETOOLONG"
@@ -218,7 +218,7 @@ def test_splitting_a_trashed_tree_creates_a_separate_trash_entry() -> None:
     assert script.run(f"ls {path}") == "eof"
 
 
-def test_split_refuses_live_files_whole_trash_entries_and_hard_links() -> None:
+def test_splitting_a_trash_entry_is_refused_for_live_files_whole_entries_and_hard_links() -> None:
     script = after("mkdir /d 0755; create /d/f 0644; link /d/f /g; create /live 0644")
     assert split(script, "/live").errno == errno.ENOENT
     script.run("keep 1")
@@ -226,7 +226,7 @@ def test_split_refuses_live_files_whole_trash_entries_and_hard_links() -> None:
     assert [split(script, candidate).errno for candidate in ("/live", path, f"{path}/f")] == [errno.ENOENT] * 3
 
 
-def test_an_over_budget_split_deletes_a_file_but_refuses_a_directory() -> None:
+def test_splitting_a_trashed_tree_over_budget_deletes_a_file_but_refuses_a_directory() -> None:
     script = after("umask 0; mkdir /d 0777; as 7:7; mkdir /d/sub 0755; create /d/sub/f 0644; create /d/f 0644", TRASH)
     files: list[Ino] = [script.ino("/d/f"), script.ino("/d/sub/f")]
     for ino in files:

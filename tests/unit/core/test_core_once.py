@@ -141,7 +141,7 @@ def test_closing_a_session_deletes_its_results_and_allocations() -> None:
     assert not [key for key in world.txn.data if key[:1] in (keys.RESULT, keys.INODE_ALLOCATION, keys.SESSION_ACKED)]
 
 
-def test_an_allocation_used_out_of_order_stays_bounded() -> None:
+def test_an_allocation_record_stays_small_when_its_ids_are_used_out_of_order() -> None:
     world = World()
     first = world.do(e.AllocateIds(e.INODE_IDS, 1000)).first
     for number in range(1, 400, 2):

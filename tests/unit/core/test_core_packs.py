@@ -77,7 +77,7 @@ def test_a_chunk_with_several_parts_of_a_pack_counts_as_one_owner(s: Scene, pos:
     assert further_owners(s.world.txn, s.pack) == 2
 
 
-def test_a_pack_part_overwritten_within_its_own_commit_adds_no_owner(s: Scene) -> None:
+def test_a_file_does_not_own_a_pack_if_the_same_commit_overwrites_its_packed_data(s: Scene) -> None:
     s.commit(s.a, s.part(0, joins=False))
     assert s.commit(s.b, s.part(100), s.inline(0, 100)) == 0
     assert (further_owners(s.world.txn, s.pack), s.queued()) == (0, [])

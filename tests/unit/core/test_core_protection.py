@@ -67,7 +67,7 @@ def test_reported_losses_survive_in_the_stored_result_for_retries() -> None:
 
 
 @pytest.mark.parametrize("protection", ["none", "mode", "owner", "default", "quota", "policy", "flags"])
-def test_only_a_directory_without_its_own_protection_is_pruned(protection: str) -> None:
+def test_an_implicit_directory_is_not_pruned_if_it_has_its_own_permissions_or_settings(protection: str) -> None:
     world = World()
     root, mark = world.resolve(""), (b"user.s3", b"implicit")
     cred = e.Cred(7, 0, skip_checks=True) if protection == "owner" else e.ROOT

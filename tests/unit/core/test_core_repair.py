@@ -166,7 +166,7 @@ def test_a_large_repair_plan_is_split_into_steps(monkeypatch: pytest.MonkeyPatch
     assert invariants.check(world.txn) == []
 
 
-def test_planned_changes_leave_the_state_alone() -> None:
+def test_planning_a_repair_does_not_modify_the_state() -> None:
     world = small_world()
     before = dict(world.txn.data)
     planned = PlannedChanges(world.txn)

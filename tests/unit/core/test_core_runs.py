@@ -258,7 +258,7 @@ def test_a_long_run_of_removals_deep_in_a_tree_fails_with_e2big() -> None:
     assert not world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names[:50]])).errno
 
 
-def test_a_run_accepts_any_pack_order_and_clears_setuid_only_on_written_files() -> None:
+def test_a_run_of_creates_clears_setuid_only_on_files_with_data() -> None:
     world = World()
     first, pack = (world.do(ops.AllocateIds(kind, 3)).first for kind in (ops.INODE_IDS, ops.SLICE_IDS))
     contents = [None, *(NewSlice(0, 0, pack, 2, off, 1, b"", off > 0, bytes(32)) for off in (1, 0))]

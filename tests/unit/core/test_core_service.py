@@ -79,7 +79,7 @@ def test_allocated_slice_numbers_stay_below_the_range_of_loaded_volumes() -> Non
     assert [world.do(e.AllocateIds(e.SLICE_IDS, count)).errno for count in (3, 2)] == [errno.ENOSPC, 0]
 
 
-def test_note_reads_skips_missing_noatime_and_foreign_inodes() -> None:
+def test_atime_updates_skip_inodes_that_are_missing_noatime_or_in_another_volume() -> None:
     script = after("create /quiet 0644; create /f 0644")
     script.run("flags /quiet A")
     world = script.world
@@ -120,20 +120,20 @@ def settings_after(world: World, **changes: object) -> object:
     return json.loads(reads.volume(world.txn, world.volume).settings_json)
 
 
-def test_slices_from_raises_the_counter_and_is_not_stored() -> None:
+def test_the_slices_from_setting_raises_the_slice_counter_without_being_stored() -> None:
     world = World()
     assert settings_after(world, slices_from=5000) == {}
     assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first == 5000
 
 
-def test_setting_store_lost_to_an_empty_string_removes_it() -> None:
+def test_an_empty_string_clears_the_store_lost_setting() -> None:
     world = World()
     assert settings_after(world, store_lost="") == {}
     assert settings_after(world, store_lost="file:///old") == {"store_lost": "file:///old"}
     assert settings_after(world, store_lost="") == {}
 
 
-def test_compression_none_is_stored_only_if_compression_was_enabled_before() -> None:
+def test_disabling_compression_stores_a_setting_only_if_compression_was_enabled() -> None:
     world = World()
     assert settings_after(world, compression="none") == {}
     settings_after(world, compression="lz4")

@@ -118,7 +118,9 @@ async def require_exact(seed: int, steps: int) -> int:
 @pytest.mark.full
 @pytest.mark.budget(full_s=15)
 @pytest.mark.parametrize("is_vague", [False, True])
-async def test_a_diff_equals_a_comparison_of_copies(budget: Budget, is_vague: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_snapshot_diff_matches_a_comparison_of_full_copies(
+    budget: Budget, is_vague: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if is_vague:
         monkeypatch.setattr("keelfs.core.snapshots.history.SPANS_MAX", 1)
     for seed in budget.seeds():

@@ -96,7 +96,7 @@ def test_many_snapshots_do_not_multiply_the_writes_of_a_deep_change(monkeypatch:
     assert counts[1] < 2 * counts[0]
 
 
-def test_an_entry_paused_while_saving_for_snapshots_exposes_no_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_exposes_no_writes_while_paused_to_save_old_values_for_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stepwise, "STEP_S", -1)
     whole, paused = DeepTree(1), DeepTree(1)
     whole.do(whole.changes()[0])
@@ -109,7 +109,7 @@ def test_an_entry_paused_while_saving_for_snapshots_exposes_no_writes(monkeypatc
     assert paused.store.digest == whole.store.digest
 
 
-def test_a_scan_of_a_paused_entry_does_not_visit_all_of_its_writes() -> None:
+def test_a_prefix_scan_of_the_write_buffer_does_not_visit_every_key() -> None:
     visited = []
 
     class Key(bytes):

@@ -196,7 +196,7 @@ def test_trash_hour_names_match_the_calendar(now_ns: int) -> None:
     assert trash.hour_name(now_ns).decode() == f"{moment:%Y-%m-%d-%H}"
 
 
-def test_is_removed_distinguishes_trashed_files_from_live_ones() -> None:
+def test_trashed_and_deleted_files_count_as_removed_but_live_files_do_not() -> None:
     fs = World('{"trash_days":1}')
     created = fs.inode_of(e.Create(fs.root, b"f", 0o644, 0, True, ROOT))
     assert not reads.is_removed(fs.txn, created)

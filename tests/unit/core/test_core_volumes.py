@@ -226,7 +226,7 @@ def test_a_partial_mirror_cannot_skip_an_entry_of_its_own_volume() -> None:
     assert copy.at.index == fourth.entry.index
 
 
-def test_volume_of_assigns_each_operation_to_its_volume() -> None:
+def test_each_operation_is_attributed_to_the_right_volume() -> None:
     source = Source(2)
     expected = {
         e.CreateVolume("v2", "{}", 0, 0, 0o755): 2,

@@ -284,7 +284,7 @@ class Crashes:
 @pytest.mark.full
 @pytest.mark.rotating(4)
 @pytest.mark.parametrize(("name", "then"), CRASHES)
-async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
+async def test_a_csi_call_can_be_repeated_or_undone_after_a_crash_at_any_step(
     scene: Scene, name: str, then: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step, crashes, start = steps(scene)[name], Crashes(monkeypatch), await scene.state()

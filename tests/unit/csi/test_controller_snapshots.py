@@ -56,7 +56,7 @@ async def test_a_snapshot_beyond_a_limit_gets_a_final_error_and_deletion_still_w
 
 
 @pytest.mark.full
-async def test_a_create_snapshot_error_is_not_final_if_the_snapshot_exists(
+async def test_a_failed_csi_snapshot_call_is_retryable_if_the_snapshot_was_created(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the snapshotter would forget the snapshot, and the claim would be charged for it forever."""

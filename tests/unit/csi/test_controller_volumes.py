@@ -68,7 +68,7 @@ async def test_sessions_report_their_claim_and_a_clone_does_not_inherit_it(scene
 
 
 @pytest.mark.full
-async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
+async def test_a_claim_gets_the_policy_of_its_storage_class_and_not_that_of_its_clone_source(scene: Scene) -> None:
     purge = {"policy": "remove unused=30d"}
     async with scene.site.admin.admin_stub() as stub:
         await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"trash_days": 0}'))
@@ -120,7 +120,7 @@ async def test_the_topology_parameter_selects_the_accessible_zones(scene: Scene)
         assert list(volume.accessible_topology) == places
 
 
-async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
+async def test_a_csi_snapshot_has_a_hold_and_outlives_its_source_volume(scene: Scene) -> None:
     volume = await scene.create("pvc-a")
     await scene.fill("k8s/pvc-a/before", 8192)
     request = {"name": "snapshot-a", "source_volume_id": volume.volume_id}
@@ -150,7 +150,7 @@ async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
     assert await scene.quotas() == {"k8s/other/pvc-b": MIB, "k8s/pvc-clone": MIB}
 
 
-async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene) -> None:
+async def test_a_clone_that_exceeds_the_storage_class_quota_fails_and_leaves_nothing(scene: Scene) -> None:
     volume = await scene.create("pvc-a", secrets=scene.secret("admin"))
     await scene.fill("k8s/pvc-a/file", MIB)
     async with scene.site.admin.admin_stub() as stub:
@@ -222,7 +222,9 @@ async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Sce
 
 @pytest.mark.full
 @pytest.mark.parametrize(("reclaim", "is_kept"), [("trash", True), ("remove", False)])
-async def test_reclaim_decides_whether_the_trash_keeps_the_data(scene: Scene, reclaim: str, is_kept: bool) -> None:
+async def test_the_reclaim_parameter_decides_whether_a_deleted_claim_goes_to_the_trash(
+    scene: Scene, reclaim: str, is_kept: bool
+) -> None:
     admin = scene.secret("admin")
     volume = await scene.create("pvc-a", {"reclaim": reclaim}, secrets=admin)
     await scene.fill("k8s/pvc-a/file", 1)

@@ -86,7 +86,7 @@ async def test_a_mount_pod_gets_the_slot_of_the_placeholder(node: FullNode) -> N
 
 
 @pytest.mark.full
-async def test_without_a_placeholder_a_mount_pod_stays_pending_and_reports_why(node: FullNode) -> None:
+async def test_a_mount_pod_that_does_not_fit_on_its_node_stays_pending_and_reports_why(node: FullNode) -> None:
     node.has_placeholder = False
     await node.run(2)
     waiting = list(node.pods)

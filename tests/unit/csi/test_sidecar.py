@@ -138,7 +138,7 @@ async def test_a_read_only_claim_gets_a_read_only_token_and_a_read_only_mount_do
     assert "mountPropagation" not in by_name["main"]["volumeMounts"][1]
 
 
-async def test_the_storage_class_sets_the_image_and_resources_of_the_sidecar_not_the_mounter(server, api):
+async def test_storage_class_overrides_apply_to_the_sidecar_but_not_to_the_mounter(server, api):
     assert containers(await admitted(api, pod("app", "data")))["keelfs-fs-data"]["image"] == "default:3"
     server.put(*bound("data", mountImage="other:2", mountCpuLimit="2", mountMemoryRequest="4Gi"))
     by_name = containers(await admitted(api, pod("app", "data")))
@@ -237,7 +237,7 @@ async def test_pods_without_names_get_different_secrets_for_their_ephemeral_volu
 
 
 @pytest.mark.parametrize(("name", "refusal"), [("missing", 0), ("static", 0), ("data", 500)])
-async def test_an_unresolvable_claim_rejects_only_a_pod_that_asks_for_sidecars(server, api, name, refusal):
+async def test_the_webhook_rejects_an_unresolvable_claim_only_if_the_pod_wants_sidecars(server, api, name, refusal):
     server.put(claim("static", storage_class=""))
     server.refusal = refusal
     response = await review(api, pod("app", name))
@@ -246,7 +246,7 @@ async def test_an_unresolvable_claim_rejects_only_a_pod_that_asks_for_sidecars(s
     assert (await review(api, pod("app", name, labels={layout.SIDECAR_LABEL: "false"}))).keys() == {"uid", "allowed"}
 
 
-async def test_claims_beyond_the_limit_are_not_skipped_silently(server, api, monkeypatch):
+async def test_the_webhook_warns_if_a_pod_has_more_claims_than_it_checks(server, api, monkeypatch):
     monkeypatch.setattr(admission, "CLAIMS_MAX", 1)
     assert "only the first 1 claims" in (await review(api, pod("app", "data", "more")))["warnings"][0]
 
@@ -341,7 +341,7 @@ async def test_a_new_pod_brings_a_deleted_secret_back(server, api, renewal, app)
     assert await renewal.round(app, await admitted(api, pod("next", "data")), after_s=10)
 
 
-async def test_the_tokens_cover_the_attached_volumes_of_a_static_volume(server, renewal, app):
+async def test_sidecar_tokens_include_the_attached_volumes_of_a_static_persistent_volume(server, renewal, app):
     server.all("persistentvolumes")[0]["spec"]["csi"]["volumeAttributes"]["attachedVolumes"] = "models, corpus"
     data = await renewal.round(app)
     assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("corpus", "models")}
@@ -370,7 +370,7 @@ async def test_a_pod_that_only_pretends_to_have_sidecars_gets_no_token(renewal, 
     assert not await renewal.round(app)
 
 
-async def test_another_secret_of_the_same_name_is_not_replaced(server, renewal, app):
+async def test_token_renewal_does_not_overwrite_an_unrelated_secret_of_the_same_name(server, renewal, app):
     server.put(api_object("Secret", "keelfs-token-data", "team", type="Opaque", stringData={"password": "theirs"}))
     assert await renewal.round(app) == {"password": "theirs"}
 
@@ -391,7 +391,7 @@ def verified_serial(server, context):
     return client.getpeercert()["serialNumber"]
 
 
-async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, api):
+async def test_webhook_replicas_share_a_certificate_and_renew_it_without_downtime(server, api):
     hooks = [{"name": "pods", "clientConfig": {}}]
     server.put(
         api_object("Secret", certificate.NAME, "keelfs"),

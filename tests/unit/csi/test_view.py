@@ -236,7 +236,7 @@ def test_unrelated_limits_and_placeholder_pods_cause_no_findings():
     assert not survey(placeholder, limits=others).findings("")
 
 
-def test_hints_on_other_pages_name_claims_and_do_not_repeat_findings():
+def test_dashboard_hints_name_kubernetes_claims_and_do_not_repeat_findings():
     shared = [*bound("data", mountSharing="class"), *bound("more", prefix="main:", mountSharing="class")]
     info = KubernetesInfo(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
     assert info.mount("m") == "team/data and 1 more on n0"
@@ -269,7 +269,7 @@ def test_hints_on_other_pages_name_claims_and_do_not_repeat_findings():
         ({"inodes": 999, "inodes_max": 1000}, ("inodes", False)),
     ],
 )
-def test_a_limit_is_reached_only_when_writes_fail(figures, expected):
+def test_a_claims_limit_is_shown_as_reached_only_when_writes_would_fail(figures, expected):
     assert limit_of(Limit(**figures))[-2:] == expected
 
 

@@ -226,7 +226,7 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
     assert [change.position for page in results for change in page.changes] == expected[::-1]
 
 
-def test_logins_and_links_expire_and_logins_per_name_are_limited():
+def test_dashboard_logins_expire_and_are_limited_per_identity():
     clock = Clock()
     registry = logins.Logins(SimpleNamespace(), clock)
     created = [logins.Login(name, "token", clock.now_s + 3600) for name in ["b"] + ["a"] * (logins.PER_NAME_MAX + 1)]

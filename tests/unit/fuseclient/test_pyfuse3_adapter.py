@@ -41,7 +41,7 @@ async def test_only_the_first_truncation_after_a_short_write_is_refused() -> Non
     await adapter.setattr(INO, Mock(), Mock(), fh, HIDDEN)
 
 
-async def test_a_release_forgets_the_short_write() -> None:
+async def test_releasing_a_file_allows_truncation_again_after_a_short_write() -> None:
     adapter, fh = await opened(os.O_RDWR | os.O_DIRECT, 1, None)
     await adapter.write(fh, 0, b"ab")
     await adapter.release(fh)

@@ -162,7 +162,7 @@ async def test_unsigned_chunks_need_their_checksum_and_their_length() -> None:
             await decoded(payload, broken, other_headers)
 
 
-async def test_a_client_that_stays_cut_off_is_replaced_and_requests_are_bounded(
+async def test_the_gateway_limits_requests_and_replaces_a_client_that_stays_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in {"POLL_S": 0.001, "CUT_OFF_S": 0.005, "REQUESTS_MAX": 1}.items():
@@ -308,7 +308,7 @@ async def test_a_body_with_two_lengths_cannot_smuggle_a_second_request() -> None
     assert b"connection: close" in answer
 
 
-async def test_a_broken_chunk_after_the_answer_logs_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_malformed_http_chunk_after_the_response_logs_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     async def app(_: Any, receive: Any, send: Any) -> None:
         await receive()
         await serving.respond(send, 403)

@@ -26,7 +26,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "clock_reader"
 
 
-def test_a_process_reads_the_clock_that_was_set(tmp_path: Path, module: str) -> None:
+def test_a_child_process_sees_the_injected_clock_skew(tmp_path: Path, module: str) -> None:
     clock = Clock(tmp_path / "clock")
     command = [sys.executable, "-m", "jepsen.clock", str(tmp_path / "clock"), module]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:

@@ -55,14 +55,14 @@ def test_recovery_truncates_a_torn_write_and_nothing_else(tmp_path: Path) -> Non
     assert landed > 20
 
 
-def test_no_bit_is_flipped_in_a_log_that_is_too_short(tmp_path: Path) -> None:
+def test_the_bit_flip_fault_skips_a_log_that_is_too_short(tmp_path: Path) -> None:
     """Damage to the last entries cannot be distinguished from a torn write."""
     log_of(tmp_path, 1)
     with pytest.raises(NoEffect, match="too few"):
         damage.flip_log(tmp_path, random.Random(1))
 
 
-def test_a_flipped_bit_of_a_state_changes_one_value(tmp_path: Path) -> None:
+def test_the_bit_flip_fault_changes_exactly_one_value_in_the_state(tmp_path: Path) -> None:
     before = {b"key %d" % number: b"a value that is long enough %d" % number for number in range(500)}
     store = LmdbStore.open(tmp_path / "state")
     store.write(before, 1, bytes(32))

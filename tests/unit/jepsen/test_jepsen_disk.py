@@ -46,7 +46,7 @@ def test_a_disk_remounts_although_another_namespace_has_copied_its_mount(drive: 
         assert drive.lose_power()
 
 
-def test_a_power_loss_after_a_disk_failure_ignores_stale_witness_files(drive: Disk) -> None:
+def test_a_simulated_power_loss_is_detected_after_an_earlier_disk_failure(drive: Disk) -> None:
     drive.prepare_witnesses()
     sync_file_system(drive.place)
     assert not drive.lose_power()
@@ -56,7 +56,7 @@ def test_a_power_loss_after_a_disk_failure_ignores_stale_witness_files(drive: Di
     assert drive.lose_power()
 
 
-def test_a_power_loss_reports_when_it_lost_nothing(drive: Disk) -> None:
+def test_a_simulated_power_loss_reports_when_no_data_was_lost(drive: Disk) -> None:
     drive.prepare_witnesses()
     sync_file_system(drive.place)
     assert not drive.lose_power()

@@ -26,7 +26,7 @@ def test_a_fault_is_reported_with_its_evidence() -> None:
     assert describe_effects([Fault("n1", lambda: "dead")]) == "n1 (dead)"
 
 
-def test_one_fault_may_hide_another() -> None:
+def test_a_fault_without_evidence_is_reported_as_hidden_by_the_other_faults() -> None:
     """Packet loss leaves no evidence if the node is dead."""
     faults = [Fault("n1", lambda: "dead"), Fault("10% of all packets", lambda: "")]
     assert describe_effects(faults) == "n1 (dead); 10% of all packets (hidden by the others)"
@@ -49,7 +49,7 @@ def test_flapping_leaves_the_other_faults_in_place(monkeypatch: pytest.MonkeyPat
     assert sorted(rules) == before
 
 
-def test_faults_without_any_evidence_raise_no_effect() -> None:
+def test_injected_faults_without_an_observed_effect_raise_an_error() -> None:
     with pytest.raises(NoEffect, match="n1; n2"):
         describe_effects([Fault("n1", lambda: ""), Fault("n2", lambda: "")])
 
@@ -66,7 +66,7 @@ def test_a_nemesis_declares_the_needs_of_all_its_faults() -> None:
             )
 
 
-def test_store_and_mirror_faults_suit_only_workloads_that_use_them() -> None:
+def test_store_and_mirror_faults_apply_only_to_workloads_with_a_store_or_mirror() -> None:
     assert suits("appends", "mixed-store")
     assert not suits("register", "store")
     assert suits("mirrors", "mirror")

@@ -67,7 +67,9 @@ def test_unpaired_invocations_and_completions_are_refused() -> None:
             history.pair(events)
 
 
-def test_report_writes_a_summary_and_a_page_and_check_does_not(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_jepsen_report_writes_result_files_but_jepsen_check_does_not(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "history.jsonl"
     history.write(file, ABOUT, make_events(5, 6, 7, 8))
     assert main(["check", str(file)]) == 0
@@ -93,7 +95,7 @@ def test_check_exits_with_2_for_a_missing_or_invalid_history(tmp_path: Path) -> 
     assert main(["check", str(tmp_path / "none")]) == 2
 
 
-def test_an_error_that_reaches_a_program_is_a_violation(tmp_path: Path) -> None:
+def test_the_checker_reports_an_error_that_reaches_a_program_as_a_violation(tmp_path: Path) -> None:
     failed = [Event(0, 1, "invoke", "make", "f", None, 3.0), Event(0, 1, INFO, "make", "f", "error: EIO", 3.5)]
     history.write(tmp_path / "h", ABOUT, [*make_events(5), *failed])
     assert main(["check", str(tmp_path / "h")]) == 1
@@ -112,7 +114,7 @@ def test_a_history_without_a_successful_operation_is_undecided(tmp_path: Path) -
     assert main(["check", str(tmp_path / "h")]) == 3
 
 
-def test_a_fault_without_effect_does_not_count(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_jepsen_run_cannot_pass_if_no_fault_took_effect(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """One effective fault is enough for a run to count. A violation is reported even without any."""
     idle = [Event(NEMESIS, 0, kind, "cut leader", "", value, at) for kind, value, at in (("invoke", None, 3), (FAIL, "n1", 4))]
     operations = make_events(5, 6, 7, 8)[2:]
@@ -169,6 +171,8 @@ def test_a_plan_gives_the_command_that_reproduces_it() -> None:
         ([(0.5, 0, "n2"), (2.5, 1, "n2")], 3),  # the mount has left the proxy
     ],
 )
-def test_a_run_with_mounts_on_all_nodes_needs_a_proxy_that_served(tmp_path: Path, proxied: list[object], code: int) -> None:
+def test_the_checker_rejects_a_run_with_proxies_if_no_proxy_served_a_mount(
+    tmp_path: Path, proxied: list[object], code: int
+) -> None:
     history.write(tmp_path / "h", {**ABOUT, "proxied": proxied}, make_events(5, 6, 7, 8))
     assert main(["check", str(tmp_path / "h")]) == code

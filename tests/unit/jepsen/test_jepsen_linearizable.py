@@ -151,7 +151,7 @@ def test_an_unanswered_write_may_take_effect_late_but_only_once() -> None:
     assert linearizable.check([lost, other, read(1, 3, 4), read(2, 5, 6)], Register())
 
 
-def test_many_unanswered_writes_do_not_blow_up_the_search() -> None:
+def test_the_linearizability_search_stays_bounded_with_many_unanswered_writes() -> None:
     lost = [write(number, number) for number in range(200)]
     after = [operation for number in range(50) for operation in (write(-number - 1, 1000 + 4 * number, 1001 + 4 * number),)]
     assert linearizable.check([*lost, *after, read(7, 2000, 2001)], Register(), configurations_max=60_000) == []
@@ -164,7 +164,7 @@ def test_the_linearizability_search_is_undecided_beyond_its_memory_limit() -> No
 
 
 @pytest.mark.full
-def test_the_place_model_allows_an_entry_in_only_one_directory() -> None:
+def test_the_linearizability_checker_rejects_an_entry_in_two_directories() -> None:
     class Directories:
         place = "a"
 
@@ -190,7 +190,7 @@ def test_the_place_model_allows_an_entry_in_only_one_directory() -> None:
 
 
 @pytest.mark.full
-def test_a_long_history_takes_few_steps_for_each_operation() -> None:
+def test_the_linearizability_check_of_a_long_history_takes_few_steps_per_operation() -> None:
     """The history has 100 keys, like that of a long run."""
     attributes = Attributes()
 

@@ -60,7 +60,7 @@ def test_a_failing_store_answers_some_requests_with_503(store: Store) -> None:
     assert TIMES - refused < store.executed < TIMES
 
 
-def test_a_broken_store_closes_some_connections(store: Store) -> None:
+def test_the_broken_store_fault_closes_only_some_connections(store: Store) -> None:
     store.fault_file.write_text(object_server.BROKEN)
     for _ in range(TIMES):
         store.request()

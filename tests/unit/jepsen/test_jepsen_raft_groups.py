@@ -37,7 +37,7 @@ def steady(key: str, client: int = 0, silent: range = range(0)) -> list[Operatio
     return [ok_operation("make", f"{key}{at}", f"{key}{client}-{at}", at, client) for at in range(25) if at not in silent]
 
 
-def test_volumes_begin_in_different_groups() -> None:
+def test_jepsen_plans_spread_their_volumes_over_the_raft_groups() -> None:
     assert [(volume.name, volume.group) for volume in hosts(Plan("names")).volumes] == [("main", 1)]
     assert {volume.group for volume in hosts(Plan("junctions")).volumes} == {1, 2, 3}
     assert {hosts(Plan("names", "move", seed)).volumes[0].group for seed in range(3)} == {1, 2, 3}
@@ -59,7 +59,7 @@ def test_the_junctions_workload_runs_the_other_checkers_on_each_volume() -> None
 
 
 @pytest.mark.parametrize("result", [["no error"], ["EXDEV", 2, False], ["EXDEV", 1, True]])
-def test_a_link_across_a_junction_is_a_violation(result: list[Any]) -> None:
+def test_the_checker_reports_a_link_across_a_junction_as_a_violation(result: list[Any]) -> None:
     assert laws(history("junctions", "none", [ok_operation("link", "across/main/third", ["EXDEV", 1, False])])) == []
     assert laws(history("junctions", "none", [ok_operation("link", "across/main/third", result)])) == [
         "nothing crosses a junction"
@@ -80,7 +80,7 @@ def test_only_the_volumes_of_a_lost_group_may_stall() -> None:
         assert violation.what == "nothing succeeded in second on client 1 for 9.0 s"
 
 
-def test_a_workload_with_one_volume_stalls_only_with_its_group() -> None:
+def test_the_checker_accepts_a_stalled_volume_only_if_its_raft_group_is_down() -> None:
     operations = steady("a", silent=range(5, 21))
     assert laws(history("numbers", "lose-group", operations, fault("kill group", ["main"]))) == []
     assert laws(history("numbers", "kill-all", operations, fault("kill all"))) == []
@@ -89,7 +89,7 @@ def test_a_workload_with_one_volume_stalls_only_with_its_group() -> None:
     ]
 
 
-def test_mixed_moves_need_both_a_move_and_another_fault() -> None:
+def test_a_jepsen_mixed_moves_run_is_undecided_without_a_move_and_another_fault() -> None:
     def verdict(move: Kind, other: Kind) -> str:
         return judge(
             history("numbers", "mixed-moves", steady("a"), fault("move", kind=move), fault("kill", kind=other))

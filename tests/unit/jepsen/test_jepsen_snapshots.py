@@ -79,7 +79,7 @@ def test_the_snapshot_checker_is_undecided_without_a_read() -> None:
         snapshots.check([*CHANGES, create(2)])
 
 
-def test_the_newest_directories_of_each_writer_are_read(tmp_path: Path) -> None:
+def test_the_snapshot_workload_reads_only_the_newest_directories_of_each_writer(tmp_path: Path) -> None:
     keys = ["0-1-1.000008", "0-1-1.000009", "0-1-1.000010", "1-1-1.000000"]
     for key in keys:
         (tmp_path / key).mkdir()

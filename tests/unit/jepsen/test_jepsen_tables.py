@@ -19,7 +19,7 @@ from jepsen.workloads import WORKLOADS
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals/jepsen.md"
 
 
-def test_matrices_and_defects_cover_exactly_the_known_workloads_and_nemeses() -> None:
+def test_the_jepsen_test_tables_cover_exactly_the_known_workloads_and_nemeses() -> None:
     pairs = {pair for matrix in MATRICES.values() for pair in matrix.pairs}
     pairs |= {(defect.workload, defect.nemesis) for defect in DEFECTS.values()}
     assert {workload for workload, _ in pairs} == set(WORKLOADS)
@@ -59,7 +59,7 @@ def test_invalid_arguments_exit_with_2(argv: list[str]) -> None:
     assert caught.value.code == 2
 
 
-def test_lanes_run_each_task_once_or_repeat_them_until_a_deadline() -> None:
+def test_parallel_tasks_run_once_each_or_repeat_until_a_deadline() -> None:
     """An infinite duration means that there is no deadline."""
     executed: list[int] = []
 

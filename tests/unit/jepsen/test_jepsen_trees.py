@@ -114,7 +114,9 @@ def test_a_reader_that_is_cut_off_may_not_show_an_old_state() -> None:
     assert trees.check([*before, replace(last, returned=8), observation(states(CHANGES)[2], 8.1)], coherent=True)
 
 
-def test_an_observation_reports_stale_bytes_from_an_open_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tree_workload_notices_stale_bytes_behind_an_open_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     place = Place(tmp_path, "", keeps_open=True)
     place.path("a").write_bytes(b"n")
     correct = place.look(["a"])
@@ -124,7 +126,9 @@ def test_an_observation_reports_stale_bytes_from_an_open_descriptor(tmp_path: Pa
     place.close()
 
 
-def test_a_concurrent_change_does_not_tear_an_observation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_harness_reads_a_consistent_tree_despite_a_concurrent_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     place = Place(tmp_path, "")
     place.path("a").touch()
 

@@ -69,7 +69,7 @@ def test_an_acknowledgement_covers_all_earlier_frames_and_no_later_one() -> None
     assert scene.answered == [1, 2]
 
 
-def test_an_acknowledgement_may_come_before_the_result() -> None:
+def test_a_change_is_answered_at_once_if_its_invalidation_is_already_acknowledged() -> None:
     scene = Scene()
     stream = scene.stream()
     scene.table.add_change(1, 1, [stream])
@@ -78,7 +78,7 @@ def test_an_acknowledgement_may_come_before_the_result() -> None:
     assert scene.answered == [1]
 
 
-def test_acknowledged_changes_without_a_local_caller_leave_no_state() -> None:
+def test_a_change_without_a_waiting_caller_is_forgotten_once_mounts_acknowledge_it() -> None:
     """These are a source's changes at its mirror, and changes whose callers were already told that the outcome is unknown."""
     scene = Scene()
     stream = scene.stream()
@@ -142,7 +142,7 @@ def test_a_mount_is_not_penalized_for_the_servers_own_delays(iteration_s: float,
     assert (stream.ending, scene.charged_s) == (None, 0)
 
 
-def test_a_busy_server_still_limits_a_mount_that_never_acknowledges() -> None:
+def test_a_busy_server_still_disconnects_a_mount_that_ignores_invalidations() -> None:
     scene = Scene()
     scene.change(1, stream := scene.stream())
     scene.run(20, 4 * TICK_S)

@@ -142,7 +142,7 @@ async def test_an_admin_port_that_keeps_failing_stops_the_server(tmp_path: Path,
     await port.stop(0.0)
 
 
-async def test_silent_callers_do_not_block_others(tmp_path: Path) -> None:
+async def test_silent_connections_to_the_admin_port_do_not_block_other_callers(tmp_path: Path) -> None:
     async with serving(tmp_path, PortLimits(openings=3, settled=3)) as port:
         silent = [await asyncio.open_connection(*port.address) for _ in range(20)]
         assert await port.answers()

@@ -65,7 +65,7 @@ async def test_a_capture_is_unaffected_by_later_entries(node: Node) -> None:
 
 
 @pytest.mark.full
-async def test_captures_and_marks_during_checkpoints_are_exact(layered: Node) -> None:
+async def test_state_captures_and_digests_taken_during_checkpoints_match_their_index(layered: Node) -> None:
     """Entries, checkpoints, captures and marks all at once: each view is exactly the state at its index."""
     node = layered
     node.checkpointer.start()
@@ -124,7 +124,7 @@ async def test_a_state_digest_may_be_requested_before_its_mark_is_applied(node: 
         await node.applier.state_digest(3)
 
 
-async def test_a_mark_does_not_change_the_digest_but_a_write_does(node: Node) -> None:
+async def test_a_verification_marker_does_not_change_the_digest_but_a_write_does(node: Node) -> None:
     node.apply(5)
     before = node.applier.digest
     first = await node.applier.state_digest(node.mark())
@@ -135,7 +135,7 @@ async def test_a_mark_does_not_change_the_digest_but_a_write_does(node: Node) ->
     assert second.keys == first.keys + 1
 
 
-async def test_a_burst_of_marks_keeps_only_the_newest(layered: Node) -> None:
+async def test_only_the_newest_state_digests_are_computed_after_a_burst_of_requests(layered: Node) -> None:
     layered.apply(20)
     requests = [asyncio.create_task(layered.applier.state_digest(21 + n)) for n in range(MARKS_MAX)]
     await asyncio.sleep(0)
@@ -157,7 +157,7 @@ async def test_digest_requests_for_future_indexes_are_bounded(node: Node) -> Non
     assert all(isinstance(result, LookupError) for result in results)
 
 
-async def test_digest_requests_for_future_indexes_evict_no_mark(node: Node) -> None:
+async def test_digest_requests_for_future_indexes_do_not_evict_an_earlier_digest(node: Node) -> None:
     node.apply(5)
     earlier = await node.applier.state_digest(node.mark())
     requests = [asyncio.create_task(node.applier.state_digest(index)) for index in (*range(1000, 1000 + MARKS_MAX), 7)]
@@ -168,7 +168,7 @@ async def test_digest_requests_for_future_indexes_evict_no_mark(node: Node) -> N
     await asyncio.gather(*requests, return_exceptions=True)
 
 
-async def test_captures_are_bounded_in_number(layered: Node) -> None:
+async def test_the_number_of_open_state_captures_is_limited(layered: Node) -> None:
     layered.apply(3)
     captures = [await layered.applier.capture() for _ in range(CAPTURES_MAX)]
     with pytest.raises(OSError, match="already") as refused:
@@ -219,7 +219,7 @@ async def test_an_installed_state_accepts_entries_and_survives_a_restart(layered
     reopened.close()
 
 
-async def test_installing_waits_for_a_checkpoint_and_none_runs_meanwhile(
+async def test_an_image_installation_never_overlaps_with_a_checkpoint(
     layered: Node, other: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other.apply(50)
@@ -328,7 +328,9 @@ def broken_streams() -> dict[str, list[bytes]]:
 
 
 @pytest.mark.parametrize("name", broken_streams())
-async def test_an_invalid_state_is_refused_and_the_old_one_stays(layered: Node, tmp_path: Path, name: str) -> None:
+async def test_installing_an_invalid_state_image_fails_and_keeps_the_old_state(
+    layered: Node, tmp_path: Path, name: str
+) -> None:
     layered.apply(20)
     await layered.checkpointer.checkpoint_now()
     layered.apply(20)
@@ -342,7 +344,7 @@ async def test_an_invalid_state_is_refused_and_the_old_one_stays(layered: Node, 
     assert layered.store.index_durable == 45
 
 
-async def test_install_refuses_an_older_index_or_a_digest_of_the_wrong_length(node: Node) -> None:
+async def test_an_image_with_an_older_index_or_a_malformed_digest_is_not_installed(node: Node) -> None:
     node.apply(5)
     for index, digest in ((4, NO_DIGEST), (9, b"short")):
         with pytest.raises(ValueError, match=r"goes back|16 bytes"):
@@ -462,7 +464,7 @@ async def test_a_cancelled_install_cleans_up_and_the_next_one_succeeds(layered: 
 
 
 @pytest.mark.full
-async def test_a_store_may_be_closed_while_a_capture_is_read(layered: Node) -> None:
+async def test_a_store_may_be_closed_while_a_state_capture_is_being_read(layered: Node) -> None:
     layered.write([(b"I%06d" % n, bytes(100)) for n in range(20_000)])
     await layered.checkpointer.checkpoint_now()
     capture = await layered.applier.capture()
@@ -483,7 +485,7 @@ async def test_a_store_may_be_closed_while_a_capture_is_read(layered: Node) -> N
             await reading
 
 
-async def test_capture_and_skip_are_refused_in_the_middle_of_an_entry(node: Node) -> None:
+async def test_the_applier_refuses_to_capture_an_image_or_skip_while_an_entry_is_half_applied(node: Node) -> None:
     node.apply(2)
     node.store.put(b"Ia", b"half an entry")
     with pytest.raises(RuntimeError, match="in part"):

@@ -170,7 +170,7 @@ async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path,
 
 
 @in_loop
-async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: Disk) -> None:
+async def test_a_listing_that_starts_at_a_name_loads_the_pages_for_that_name_from_disk(tmp_path: Path, disk: Disk) -> None:
     async with cold_server(tmp_path) as (_, peer, directories):
         readdir = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
         assert not (await peer.read(readdir=readdir())).errno
@@ -219,7 +219,7 @@ async def test_page_faults_happen_in_prefetch_threads_and_not_in_the_loop(tmp_pa
 
 
 @in_loop
-async def test_a_change_is_not_overtaken_while_it_waits_for_the_disk(tmp_path: Path, disk: Disk) -> None:
+async def test_changes_of_a_session_keep_their_order_while_the_first_waits_for_the_disk(tmp_path: Path, disk: Disk) -> None:
     async with cold_server(tmp_path) as (harness, peer, directories):
         other, before = await harness.peer(), disk.reads
         disk.running.clear()
@@ -281,7 +281,7 @@ async def test_replicas_agree_whichever_node_had_to_wait_for_its_disk(
 
 @pytest.mark.full
 @pytest.mark.needs("cgroups")
-def test_prefetching_keeps_faults_off_the_loop_if_the_state_exceeds_the_cache(tmp_path: Path) -> None:
+def test_prefetching_a_cold_state_avoids_most_page_faults_on_the_event_loop(tmp_path: Path) -> None:
     """Compare fault counts, because times are meaningless on a busy machine. `python -m bench.cold_state` reports the times."""
     rows, _ = cold_state.measure(tmp_path, 1_000_000, 4, 1000)
     print(cold_state.table(rows))

@@ -55,7 +55,7 @@ async def test_a_copied_data_directory_starts_only_after_the_suggested_command(t
     await refusal(shutil.copytree(copy, tmp_path / "copy of the copy"))
 
 
-async def test_the_doctor_says_why_no_server_starts_on_a_copy(tmp_path: Path) -> None:
+async def test_doctor_reports_that_a_copied_data_directory_blocks_the_server_start(tmp_path: Path) -> None:
     await start(data := tmp_path / "data")
     copy = shutil.copytree(data, tmp_path / "copy")
     blockers = [machine._server(DataDirectory(path, "")).blocker for path in (data, copy)]
@@ -63,7 +63,7 @@ async def test_the_doctor_says_why_no_server_starts_on_a_copy(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("_file_system")
-async def test_a_directory_that_was_renamed_or_touched_is_no_copy(tmp_path: Path) -> None:
+async def test_a_renamed_or_touched_data_directory_is_not_mistaken_for_a_copy(tmp_path: Path) -> None:
     await start(tmp_path / "data")
     moved = (tmp_path / "data").rename(tmp_path / "moved")
     os.utime(moved / copy_guard.FILE_NAME, (1, 1))
@@ -71,7 +71,9 @@ async def test_a_directory_that_was_renamed_or_touched_is_no_copy(tmp_path: Path
     await start(moved)
 
 
-async def test_fsck_does_not_compare_a_copy_with_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_fsck_allows_only_metadata_checks_on_a_copied_data_directory(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     await start(tmp_path / "data")
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
     group = shutil.copytree(copy / "state", copy / "groups" / "2" / "state").parent
@@ -82,13 +84,13 @@ async def test_fsck_does_not_compare_a_copy_with_the_store(tmp_path: Path, capsy
     assert "is a copy of a data directory" in capsys.readouterr().err
 
 
-async def test_a_damaged_guard_file_counts_as_a_copy(tmp_path: Path) -> None:
+async def test_a_server_refuses_to_start_if_its_copy_guard_file_is_damaged(tmp_path: Path) -> None:
     (tmp_path / copy_guard.FILE_NAME).write_bytes(b"\xff" * 1000)
     await refusal(tmp_path)
 
 
 @pytest.mark.full
-async def test_a_copy_of_a_restored_directory_that_has_never_run_is_refused(tmp_path: Path) -> None:
+async def test_a_server_refuses_a_copy_of_a_freshly_restored_data_directory(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path / "bucket")
     async with bucket.served(tmp_path / "lost") as site:
         await flush(site)
@@ -97,7 +99,7 @@ async def test_a_copy_of_a_restored_directory_that_has_never_run_is_refused(tmp_
     await start(tmp_path / "restored")
 
 
-async def test_a_pod_waits_in_its_first_container_until_its_copy_is_confirmed(
+async def test_a_pod_with_a_copied_data_directory_waits_for_confirmation_before_joining(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages: list[str] = []

@@ -21,7 +21,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 
 
-def test_new_mounts_do_not_accumulate_objects_for_one_long_gc_pause() -> None:
+def test_a_burst_of_new_mounts_does_not_cause_a_long_python_gc_pause() -> None:
     before, interval_s, objects, young = gc.get_threshold(), sys.getswitchinterval(), [], []
 
     def attach_many(_: object) -> None:

@@ -172,7 +172,7 @@ async def test_a_new_stream_does_not_inherit_the_watches_of_a_closed_one() -> No
         assert interest.watchers(inode) == {watcher.session for watcher in streams[at + 1 :]}
 
 
-async def test_lanes_without_write_capacity_do_not_hold_up_others_and_keep_their_order() -> None:
+async def test_throttled_writers_keep_their_order_and_do_not_block_readers() -> None:
     share, done = Share(float, SHARED), []
     *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes
@@ -202,7 +202,7 @@ async def test_renewals_are_charged_only_above_the_normal_rate_of_a_mount(served
 
 
 @pytest.mark.full
-async def test_grant_reviews_in_batches_reach_all_sessions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_batched_recheck_of_grants_covers_all_sessions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
     monkeypatch.setattr(supervision, "REVIEW_S", 0.01)
     async with secured(tmp_path) as site:

@@ -128,7 +128,7 @@ async def test_a_store_that_starts_to_deny_writes_is_reported_until_it_recovers(
         ("presigned", errno.EACCES, {1, 2}, 3, "refused"),
     ],
 )
-async def test_write_probes_repeat_on_suspicion_and_denials_count_only_if_presigned(
+async def test_write_probes_repeat_for_suspect_stores_and_ignore_denials_unless_presigned(
     access: str, code: int, suspected: set[int], writes: int, error: str
 ) -> None:
     probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(code, "refused") if code else None)
@@ -204,13 +204,15 @@ async def test_a_failing_store_is_reported_even_if_this_leader_never_read_it(
 
 
 @pytest.mark.parametrize(("resent", "arrived_twice", "counts"), [(9, 0, (9, 0)), (0, 9, (0, 9)), (9, 9, (0, 0))])
-def test_link_evidence_ignores_spurious_retransmissions(resent: int, arrived_twice: int, counts: tuple[int, int]) -> None:
+def test_packet_loss_statistics_ignore_spurious_retransmissions(
+    resent: int, arrived_twice: int, counts: tuple[int, int]
+) -> None:
     former_connection = LinkCounts(50, 70, 5000, 0)
     link = vitals.link_evidence([None, former_connection, LinkCounts(50, 0, 1, 0), LinkCounts(50, resent, 101, arrived_twice)])
     assert (link.sent, link.lost, link.duplicated) == (100, *counts)
 
 
-async def test_a_failed_write_probe_is_retried_until_its_store_has_no_volume() -> None:
+async def test_a_failed_write_probe_is_retried_as_long_as_a_volume_uses_the_store() -> None:
     probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(errno.ENOSPC, "it is full"))
     for number in (1, 2):
         volume = Mock(id=number, settings_json='{"store": "s3://b"}')

@@ -73,7 +73,7 @@ async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path:
         assert len(await digests(nodes)) == 1
 
 
-async def test_a_new_operation_needs_finalize_after_which_an_old_release_cannot_start(
+async def test_finalize_enables_new_operations_and_locks_out_old_releases(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
@@ -101,7 +101,7 @@ async def test_a_state_of_an_older_format_is_refused(tmp_path: Path, monkeypatch
     assert f"the state has format {OLD}, and this release supports {NEW} to {NEW}: dump its volumes" in await refusal(tmp_path)
 
 
-async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_accept(
+async def test_a_cluster_with_the_newest_format_grants_leases_that_old_mounts_accept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "NEWEST", NEW)

@@ -270,7 +270,7 @@ async def test_a_client_that_leaves_while_it_attaches_leaves_no_stream_behind() 
 
 
 @pytest.mark.full
-async def test_while_the_service_is_busy_nothing_more_is_read() -> None:
+async def test_the_listener_stops_reading_frames_while_the_service_is_busy() -> None:
     async with listening() as port:
         raw = await port.attached()
         port.service.full = True

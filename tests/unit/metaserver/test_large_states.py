@@ -61,7 +61,7 @@ async def test_an_lmdb_copy_is_unaffected_by_later_checkpoints(layered: Node, ot
     assert (layered.store.index_durable, layered.store.digest) == (capture.index, capture.digest)
 
 
-async def test_a_store_may_be_closed_while_it_is_copied(layered: Node) -> None:
+async def test_closing_the_state_store_during_an_image_copy_fails_the_copy_cleanly(layered: Node) -> None:
     await fill(layered)
     chunks = (await layered.applier.capture()).chunks()
     next(chunks), next(chunks)

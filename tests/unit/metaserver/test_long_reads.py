@@ -40,7 +40,7 @@ async def test_a_dump_has_a_snapshot_while_it_runs_if_one_can_be_created(tmp_pat
         assert bool(catalog.head(server.store, volume, catalog.ANYWHERE).version) != is_full
 
 
-async def test_slices_in_use_fails_when_it_makes_no_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listing_used_slices_fails_when_the_scan_makes_no_progress(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dumps, "STALL_S", 0.0)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError, match="made no progress"):
@@ -48,7 +48,7 @@ async def test_slices_in_use_fails_when_it_makes_no_progress(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("is_moved", [True, False])
-def test_slices_in_use_switches_to_newer_states_and_misses_no_slice(
+def test_listing_used_slices_misses_none_while_the_state_changes(
     tmp_path, monkeypatch: pytest.MonkeyPatch, is_moved: bool
 ) -> None:
     """While the search is at the second file, the fourth is emptied. Its slice goes to the first, or to the delete queue."""
@@ -94,7 +94,7 @@ def test_a_spool_tolerates_truncation_but_detects_corruption(tmp_path) -> None:
             list(spool.read(writer.path))
 
 
-def test_spools_share_no_file_and_only_a_server_removes_them_at_its_start(tmp_path) -> None:
+def test_each_spool_has_its_own_file_which_only_a_writable_store_open_removes(tmp_path) -> None:
     LmdbStore.open(tmp_path).close()
     for _ in range(2):
         spool.Spool(tmp_path, ())
@@ -104,7 +104,7 @@ def test_spools_share_no_file_and_only_a_server_removes_them_at_its_start(tmp_pa
 
 
 @pytest.mark.full
-async def test_slices_in_use_fails_if_it_cannot_spool_and_the_node_keeps_running(
+async def test_listing_used_slices_fails_on_a_full_disk_without_stopping_the_node(
     tmp_path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def is_full(path, cost_bytes):

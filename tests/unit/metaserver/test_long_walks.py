@@ -79,7 +79,7 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
 
 
 @pytest.mark.full
-async def test_a_lone_change_is_included_in_the_work_estimate_once_others_follow(scene):
+async def test_an_expensive_change_in_progress_limits_the_size_of_the_next_entry(scene):
     root = scene.volume.root
     bottom = await scene.chain(root, 400)
     [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
@@ -136,7 +136,7 @@ async def test_the_work_estimate_of_an_unlink_step_includes_the_remaining_link(s
 
 
 @pytest.mark.full
-async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
+async def test_a_mirror_applies_changes_in_deep_directories_in_small_batches(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
         return list(follower.group_into_entries(scene.store, [ops.MirrorRecord(0, b"", b"x", entry, ()) for entry in sources]))

@@ -65,7 +65,7 @@ async def test_an_address_change_needs_the_members_own_disk_and_a_usable_address
         assert membership.move(before, {("n1", "disk"): new._replace(client=useless)}) == before
 
 
-async def test_one_moved_node_rejoins_by_itself_but_moving_all_needs_reconnect(tmp_path):
+async def test_a_node_with_a_new_address_rejoins_by_itself_unless_all_addresses_changed(tmp_path):
     def connect(address):
         return contextlib.closing(AdminClient(address, 10.0, tls=files_of_admin(tmp_path)))
 
@@ -188,7 +188,7 @@ async def test_a_mount_uses_new_addresses_from_its_node_note_but_rejects_another
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"nodes": "a"}', '{"url": "keel://b:1/v", "cluster": "c", "nodes": ["a"]}'])
-async def test_a_node_note_that_is_damaged_or_for_another_url_is_ignored(tmp_path, text):
+async def test_saved_node_addresses_are_ignored_if_damaged_or_for_another_url(tmp_path, text):
     (tmp_path / "note").write_text(text)
     assert NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v")).read() == ClusterAddresses()
 
@@ -237,7 +237,7 @@ async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
 
 
 @pytest.mark.parametrize("flaw", ["owner", "mode", "link", "pipe"])
-async def test_a_node_note_that_another_user_may_have_written_is_ignored(tmp_path, monkeypatch, flaw):
+async def test_saved_node_addresses_are_ignored_if_another_user_could_have_written_them(tmp_path, monkeypatch, flaw):
     """After `sudo -E`, root's note is in the home directory of a plain user."""
     note = NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v"))
     note.keep(ClusterAddresses("cluster", ("b:1",), ("b:1",)))

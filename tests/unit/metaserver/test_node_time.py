@@ -53,7 +53,7 @@ def test_times_keep_their_order_when_the_next_leader_is_slightly_behind() -> Non
 
 @WRONG
 @pytest.mark.parametrize("elected", [False, True])
-def test_credentials_are_checked_against_both_times_shortly_after_a_clock_jump(wrong_ns: int, elected: bool) -> None:
+def test_credentials_are_checked_against_the_old_and_new_time_after_a_clock_jump(wrong_ns: int, elected: bool) -> None:
     node = Node(wrong_ns * elected)
     node.wrong_ns = wrong_ns
     if elected:
@@ -69,7 +69,7 @@ def test_a_clock_that_was_behind_keeps_no_credential_alive_after_its_correction(
     assert node.time.earliest_s() == START / 1e9
 
 
-def test_mount_time_trails_the_leader_and_goes_back_only_for_a_correction() -> None:
+def test_a_mounts_clock_trails_the_leaders_clock_and_goes_back_only_for_a_correction() -> None:
     passed_ns = 0
     mount = ServerTime(lambda: passed_ns)
     mount.observe(START + DAY)

@@ -277,7 +277,7 @@ async def test_a_session_is_notified_of_limits_and_loses_its_reservation_on_resu
         assert await reserve(other, 32768) == 32768
 
 
-async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp_path):
+async def test_a_commit_that_is_refused_before_it_is_logged_keeps_its_quota_reservation(tmp_path):
     async with serving(tmp_path, volume=False) as harness:
         await harness.make_volume(capacity_bytes=1 << 20)
         peer = await harness.peer()

@@ -28,7 +28,7 @@ def test_a_lease_rotates_among_sessions_in_order() -> None:
     assert released == [2, 3, 1]
 
 
-def test_a_session_that_overruns_its_quantum_ends_the_rotation() -> None:
+def test_a_lease_rotation_ends_when_a_session_exceeds_its_time_slice() -> None:
     rotations, released = queued(3)
     rotations.pause_overdue(QUANTUM_MAX_S)
     assert not released
@@ -42,7 +42,7 @@ def test_too_many_mounts_end_the_rotation() -> None:
     assert (len(released), rotations.directories) == (MEMBERS_MAX - 1, {})
 
 
-def test_rotation_pauses_double_and_reset_after_a_quiet_period() -> None:
+def test_the_pause_between_lease_rotations_doubles_and_is_reset_after_a_quiet_period() -> None:
     rotations, now_s = queued(1)[0], 0.0
     for calm_s, length_s in ((0, PAUSE_S), (0, 2 * PAUSE_S), (0, 4 * PAUSE_S), (PAUSE_MAX_S, PAUSE_S)):
         rotations.pause(DIRECTORY, now_s := now_s + calm_s)

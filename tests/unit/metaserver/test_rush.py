@@ -41,7 +41,7 @@ def read_bytes(rush):
     return rush.leader.activity.recent(leader_activity.ALL).numbers["read_bytes", ""]
 
 
-async def test_mount_reports_skipped_in_a_rush_are_counted_with_the_next_one(rush):
+async def test_counts_from_mount_reports_skipped_during_mass_reconnects_are_not_lost(rush):
     """The first report of a resumed session is the baseline, because the previous leader has counted everything before it."""
     for count in (100, 130):
         await report(rush.first, read_bytes=count)
@@ -52,7 +52,7 @@ async def test_mount_reports_skipped_in_a_rush_are_counted_with_the_next_one(rus
     assert read_bytes(rush) == 50
 
 
-async def test_a_mount_that_detaches_in_a_rush_loses_no_counts(rush):
+async def test_a_mounts_final_report_is_counted_even_while_a_crowd_reconnects(rush):
     await report(rush.first, read_bytes=100)
     await report(rush.first, read_bytes=130, detach=True)
     assert read_bytes(rush) == 30

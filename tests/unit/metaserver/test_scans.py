@@ -127,7 +127,7 @@ def test_scan_costs_use_the_price_and_minimum_size_of_each_storage_class(tree):
 
 @pytest.mark.full
 @pytest.mark.parametrize("pass_owners", [2, 1000])
-def test_each_byte_of_a_shared_slice_counts_once(tree, monkeypatch, pass_owners):
+def test_a_usage_scan_counts_each_byte_of_a_shared_slice_once(tree, monkeypatch, pass_owners):
     monkeypatch.setattr(bucket, "PASS_OWNERS", pass_owners)
     tree.txn.put(keys.slice_refs(1), codec.encode_counter(len(FILES) - 1))
     for rng in map(random.Random, range(100)):

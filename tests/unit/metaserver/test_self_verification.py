@@ -87,7 +87,7 @@ async def test_a_leader_logs_verification_markers_periodically():
     assert set(cluster.markers) == {MARKER}
 
 
-async def test_a_refused_verification_marker_is_retried():
+async def test_self_verification_retries_a_refused_proposal():
     cluster = Cluster(refusing=True)
     verification = make_verification(cluster)
     await run_during(verification, let_pass_async(0.03, "some attempts are refused"))
@@ -105,12 +105,12 @@ async def test_a_refused_verification_marker_is_retried():
     ],
     ids=["a follower", "nobody in reach", "nobody else"],
 )
-async def test_only_a_leader_with_another_reachable_voter_logs_markers(cluster, leads):
+async def test_only_a_leader_with_another_reachable_voter_starts_a_state_verification(cluster, leads):
     await run_during(make_verification(cluster, lambda: leads), let_pass_async(0.04, "many intervals"))
     assert not cluster.markers
 
 
-async def test_a_node_reports_its_digest_only_for_periodic_markers():
+async def test_a_node_reports_its_digest_only_for_periodic_verification_entries():
     cluster = Cluster()
     verification = make_verification(cluster)
     for index, payload in ((7, MARKER), (8, b""), (101, MARKER), (9, MARKER)):

@@ -112,7 +112,7 @@ async def test_status_reports_sessions_and_indexes(tmp_path):
         assert (await stub.Status(admin_pb2.StatusRequest())).index_checkpointed == checkpoint.index
 
 
-async def test_inode_info_names_paths_and_objects(tmp_path):
+async def test_inode_info_returns_the_paths_and_objects_of_a_file(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         sub = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755)))
@@ -157,7 +157,7 @@ async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
         call.cancel()
 
 
-async def test_reflection_resolves_methods_to_files_with_a_go_package(tmp_path):
+async def test_grpc_reflection_resolves_methods_to_proto_files_that_declare_a_go_package(tmp_path):
     symbols = (f"{META_SERVICE}.MkDir", f"{ADMIN_SERVICE}.SetQuota", f"{META_SERVICE}.Missing", "missing")
     requests = (reflection_pb2.ServerReflectionRequest(file_containing_symbol=symbol) for symbol in symbols)
     async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
@@ -190,7 +190,7 @@ async def test_slices_in_use_reports_used_queued_and_allocated_slices(tmp_path):
         assert piece.next_slice == first + 10
 
 
-async def test_slices_in_use_fails_on_damaged_metadata(tmp_path):
+async def test_listing_used_slices_fails_on_damaged_metadata(tmp_path):
     """An unreadable chunk may refer to any slice, so gc must not get a partial answer that looks complete."""
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         store = harness.server.store

@@ -92,7 +92,7 @@ async def test_a_later_barrier_round_times_out_too_and_its_late_answer_is_ignore
     assert rounds.outcomes == [("b", NoQuorum)]
 
 
-async def test_a_barrier_passes_not_leader_on_to_its_readers():
+async def test_a_read_barrier_propagates_a_not_leader_error_to_waiting_readers():
     rounds = Rounds()
     barrier = rounds.make()
     waiting = asyncio.ensure_future(barrier.reached())

@@ -105,7 +105,7 @@ def run_of_name_changes(parent: int, ino: int) -> pb.Run:
     return pb.Run(steps=steps)
 
 
-async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(tmp_path: Path) -> None:
+async def test_the_changelog_shows_each_step_of_a_journaled_run(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
         ino = (await site.holder.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
         assert not (await journaled(site.holder, run_of_name_changes(site.leased, ino))).errno

@@ -162,7 +162,9 @@ async def test_a_blocked_change_is_released_when_its_stream_closes(held: Scene) 
 
 
 @pytest.mark.full
-async def test_changes_from_a_mirror_wait_for_a_holder_at_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changes_from_a_mirror_wait_for_a_leaseholder_at_the_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with sites(tmp_path, "away") as (source, mirror):
         holder, rival = await mount(source), await mount(mirror)
         leased, _ = await holder.mkdir(b"leased")

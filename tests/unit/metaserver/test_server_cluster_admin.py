@@ -151,7 +151,7 @@ async def test_leadership_is_handed_over_on_request(tmp_path):
         assert nodes.leader_state("n2") is not None
 
 
-async def test_all_nodes_have_the_digest_of_a_marker(tmp_path):
+async def test_all_nodes_report_the_same_digest_at_a_marked_log_index(tmp_path):
     async with cluster(tmp_path) as nodes:
         async with nodes["n1"].admin_stub() as stub:
             index = (await stub.MarkDigest(admin_pb2.MarkDigestRequest())).index
@@ -248,7 +248,7 @@ async def test_a_single_node_saves_a_readable_image(tmp_path):
         assert sum(map(len, reader.chunks())) > 0
 
 
-async def test_save_image_is_busy_until_the_previous_caller_disconnects(tmp_path):
+async def test_a_second_image_save_is_refused_until_the_first_caller_disconnects(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
         saving = asyncio.Event()
 

@@ -150,7 +150,7 @@ def test_a_closed_session_releases_its_delete_assignments():
     assert numbers(deletes.assign(9, 1, 10)) == [1, 2]
 
 
-def test_assignments_of_deleted_slices_are_dropped():
+def test_finishing_a_pending_deletion_removes_its_assignment():
     deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
     deletes.assign(7, 1, 3)
     Observers(deletes).notify([Item(7, 1, 0, ops.FinishDeletes((1, 3)))], [Result()])

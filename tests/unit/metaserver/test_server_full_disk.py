@@ -123,7 +123,7 @@ async def test_the_changelog_is_trimmed_to_make_room_for_new_files(tmp_path: Pat
             ino_of(await peer.create(b"file"))
 
 
-async def test_the_changelog_is_trimmed_for_the_log_even_if_the_state_has_free_pages(
+async def test_a_full_disk_triggers_changelog_trimming_even_if_the_state_has_free_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(space, "room_bytes", lambda _: 1000 * MIB)
@@ -136,7 +136,7 @@ async def test_the_changelog_is_trimmed_for_the_log_even_if_the_state_has_free_p
             assert (await evidence.collect(site.server.resources, None, ())).changelog_cut_at
 
 
-async def test_a_changelog_file_that_did_not_fit_loses_no_history_at_the_next_start(tmp_path: Path) -> None:
+async def test_the_changelog_stays_complete_across_a_full_disk_and_a_restart(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 40) as disk:
         async with serving(disk / "data", reserve_bytes=MIB) as site:
             await grow_changelog(site, 30)

@@ -246,7 +246,7 @@ async def run(steps, watches_max, trash_days=0):
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=15)
-def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
+def test_random_reads_and_changes_leave_no_client_with_stale_metadata(budget: Budget) -> None:
     @settings(max_examples=100)
     @given(st.lists(READS | CHANGES | CHANGES, min_size=10, max_size=40))
     def check(steps):
@@ -256,7 +256,7 @@ def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
 
 
 @pytest.mark.budget(full_s=5)
-def test_no_stream_keeps_stale_metadata_with_too_many_watches(budget: Budget) -> None:
+def test_no_stream_keeps_stale_metadata_when_the_watch_limit_is_exceeded(budget: Budget) -> None:
     @settings(max_examples=30)
     @given(st.lists(READS | CHANGES, max_size=30))
     def check(steps):
@@ -378,7 +378,7 @@ def test_a_frame_contains_no_duplicate_invalidations():
     assert len(stream.frame.notifications) == 1
 
 
-def test_a_stream_in_a_snapshot_has_one_watch():
+def test_a_snapshot_mount_needs_only_one_watch_for_all_inodes():
     interest, stream = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles()), bare_stream(volume=1)
     stream.snapshot = slot = 7
     interest.join(stream)

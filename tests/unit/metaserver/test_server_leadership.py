@@ -204,7 +204,7 @@ async def test_a_pending_attach_is_refused_when_the_node_loses_leadership(tmp_pa
 
 
 @pytest.mark.full
-async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_them(tmp_path, monkeypatch):
+async def test_a_new_leader_keeps_inherited_sessions_and_their_open_orphans(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)  # a grace period shorter than a session's life
     async with cluster(tmp_path, session_ttl_s=3.0) as nodes:
         first, second = await nodes["n1"].peer(), await nodes["n1"].peer()
@@ -313,7 +313,7 @@ async def test_a_pending_open_of_a_closed_stream_does_not_keep_the_file_open(tmp
 # --- nothing waits forever -----------------------------------------------------------------------------------------
 
 
-async def test_reads_without_a_majority_end_the_stream_in_time(tmp_path):
+async def test_a_read_without_a_quorum_times_out_and_closes_the_stream(tmp_path):
     async with cluster(tmp_path, wait_max_s=1.0) as nodes:
         peer = await nodes["n1"].peer()
         nodes.log.quorum = False
@@ -325,7 +325,7 @@ async def test_reads_without_a_majority_end_the_stream_in_time(tmp_path):
         assert not (await (await resume(nodes["n1"], peer)).create(b"f")).errno
 
 
-async def test_changes_without_a_majority_end_the_stream_in_time_and_happen_once(tmp_path):
+async def test_a_change_that_times_out_without_a_majority_is_applied_exactly_once(tmp_path):
     async with cluster(tmp_path, wait_max_s=1.0) as nodes:
         peer = await nodes["n1"].peer()
         nodes.log.quorum = False

@@ -60,7 +60,7 @@ async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> No
         assert (await site.holder.mkdir(b"heir", site.other))[1] is True
 
 
-async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
+async def test_a_user_quota_recalls_leases_and_a_small_volume_limit_prevents_them(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
         async with site.harness.admin_stub() as stub:
             account = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_USER, number=1000)
@@ -99,7 +99,7 @@ async def test_mounting_a_leased_subdirectory_recalls_its_lease(tmp_path: Path) 
         assert site.holder.recalled == [site.leased]
 
 
-async def test_a_limit_survey_does_not_lift_the_suspension_of_leases(tmp_path: Path) -> None:
+async def test_the_periodic_check_of_limits_does_not_lift_a_lease_suspension(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
         leader_state, volume = site.harness.server.leader_state, site.holder.attached.volume_id
         async with leader_state.leasing.suspended(volume):
@@ -254,7 +254,7 @@ def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
 
 
-async def test_a_holder_that_does_not_answer_loses_the_directory(short_lease: None, held: Scene) -> None:
+async def test_an_unresponsive_leaseholder_loses_its_lease_on_the_directory(short_lease: None, held: Scene) -> None:
     held.holder.frozen = True
     assert ino_of(await held.rival.lookup(b"leased")) == held.leased
     assert not len(held.table)
@@ -345,7 +345,7 @@ def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
         )
 
 
-async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
+async def test_a_late_change_conflicts_with_a_newer_change_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
     resumed, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
     newer = pb.Request(seq=100, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o640))
     in_one_turn(held.harness, (held.rival, newer), (resumed, chmod))

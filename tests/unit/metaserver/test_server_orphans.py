@@ -21,7 +21,7 @@ from tests.unit.metaserver.instant_log import Bench, settle
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
-def test_open_files_behaves_like_a_set_of_session_and_inode_pairs(steps):
+def test_the_open_file_table_behaves_like_a_set_of_session_and_inode_pairs(steps):
     model, freed = set(), []
     open_files = OpenFiles()
     open_files.on_free = freed.append

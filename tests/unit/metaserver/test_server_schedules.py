@@ -81,7 +81,7 @@ async def test_a_schedule_follows_its_directory_and_skips_a_mounted_snapshot(
     assert await scene.advance() == snapshots
 
 
-async def test_a_schedule_pauses_in_the_trash(scene: Scene) -> None:
+async def test_a_snapshot_schedule_pauses_while_its_directory_is_in_the_trash(scene: Scene) -> None:
     await scene.harness.make_volume("bin", trash_days=1)
     scene.peer = peer = await scene.harness.peer(volume="bin")
     scene.ino = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755)))

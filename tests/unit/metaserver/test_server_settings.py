@@ -103,7 +103,7 @@ def test_a_space_shortage_begins_below_the_reserve_and_ends_well_above_it():
     assert [reason is None for reason in disk.reported_reasons] == [False, True]
 
 
-def test_a_full_store_is_short_of_space():
+def test_a_full_lmdb_map_is_reported_as_a_lack_of_space():
     disk = WatchedDisk()
     disk.full_reason = "map full"
     disk.look()

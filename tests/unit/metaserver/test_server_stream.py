@@ -373,7 +373,7 @@ async def test_an_inode_of_another_volume_is_enoent(tmp_path):
 # --- deletes --------------------------------------------------------------------------------------------------------
 
 
-async def test_deleted_slices_are_assigned_once_and_finished(tmp_path):
+async def test_a_pending_deletion_is_assigned_to_one_client_and_removed_when_finished(tmp_path):
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
         peer, other = await harness.peer(), await harness.peer()
         ino = ino_of(await peer.create(b"f"))

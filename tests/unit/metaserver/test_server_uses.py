@@ -108,7 +108,7 @@ async def test_a_read_only_grant_records_last_use_only_for_files_that_it_may_rea
         assert not uses.day(outside.file)
 
 
-async def test_a_snapshot_read_marks_the_live_file_and_saves_no_old_version(tmp_path: Path) -> None:
+async def test_reading_a_snapshot_records_a_use_of_the_live_file_without_saving_an_old_version(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
         peer, store = await harness.peer(), harness.server.store
         tree = await sample(peer, b"d")

@@ -72,7 +72,7 @@ async def test_each_volume_gets_its_own_entry_and_all_are_proposed_together():
     assert ([type(answer) for answer in answers[3:]], writes.queued) == ([Result, OutcomeUnknown], 0)
 
 
-async def test_no_other_session_follows_a_late_change_in_the_same_entry():
+async def test_changes_of_other_sessions_after_a_late_change_start_a_new_log_entry():
     writes = make_writes(log := SlowLog(), Clock(5), conditions=(conditions := WriteConditions()))
     conditions.is_late = {2}.__contains__
     for number, session in enumerate((1, 2, 2, 1, 3), 1):
@@ -101,7 +101,7 @@ async def test_operations_are_batched_while_an_entry_is_in_progress():
     assert writes.queued == 0
 
 
-async def test_the_proposal_hint_equals_the_decoded_payload():
+async def test_the_decoded_entry_passed_along_with_a_proposal_matches_its_payload():
     log = SlowLog()
     writes = make_writes(log, Clock(77))
     submit(writes, 1)
@@ -171,7 +171,7 @@ async def test_a_refused_entry_returns_its_errno_and_the_next_entry_succeeds():
     assert [(a.errno, a.first) for a in answers] == [(errno.ENOSPC, 0), (0, 2)]
 
 
-async def test_the_entry_after_a_refused_entry_repeats_the_volume_switch():
+async def test_a_volume_switch_is_flagged_again_if_its_first_entry_was_refused():
     """Without the switch, a mirror of only this volume would miss the counters that other volumes have advanced, and halt."""
     log = SlowLog()
     writes = make_writes(log, Clock(1))
@@ -213,7 +213,7 @@ async def test_an_exception_in_a_result_callback_is_fatal_and_not_raised_into_th
     assert [type(a) for a in answers] == [Stopped]
 
 
-async def test_entries_repeat_a_volume_switch_until_it_is_logged():
+async def test_entries_are_flagged_as_switching_volumes_until_one_of_them_is_logged():
     log = SlowLog()
     writes = make_writes(log, Clock(1), entries_in_progress=4)
     for number in (1, 2):

@@ -128,7 +128,7 @@ def test_an_unknown_kind_of_hash_is_refused(kind: int, use: Callable[[bytes, Blo
         (BlockId("beef", 7, 3, 9), "of another volume"),
     ],
 )
-def test_another_blocks_object_is_refused(other: BlockId, message: str) -> None:
+def test_decoding_refuses_an_object_that_belongs_to_another_block(other: BlockId, message: str) -> None:
     data = bytes(block.encode(b"123456789", _block(9)))
     with pytest.raises(BlockCorrupt, match=message):
         block.decode(data, other)

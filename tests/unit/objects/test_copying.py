@@ -29,7 +29,7 @@ def put(store: MemoryStore, slice_id: int, size: int, skip: int = -1) -> list[st
     return keys
 
 
-def test_a_block_is_copied_once_and_verified() -> None:
+def test_copying_a_block_is_skipped_only_if_the_target_already_has_a_complete_copy() -> None:
     source, target = MemoryStore(), MemoryStore()
     [key] = put(source, 1, 1000)
     assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.COPIED

@@ -49,7 +49,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     return recorder
 
 
-def test_an_object_is_durable_with_its_whole_path(disk: Disk) -> None:
+def test_put_makes_an_object_and_all_its_parent_directories_durable(disk: Disk) -> None:
     root = disk.top / "new/objects"
     store = LocalDir(root)
     for key in ("marker", "v/chunks/0/a", "v/chunks/0/b", "v/chunks/1/a"):

@@ -43,7 +43,7 @@ from tests.kit.servers.stream_peer import ino_of, serving
 OLD, NEW = b"o" * 32, b"n" * 32
 
 
-def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path) -> None:
+def test_volume_keys_can_be_read_from_a_file_a_command_or_the_environment(tmp_path: Path) -> None:
     text, file = b"# newest first\n%s\r\n\n %s" % (NEW.hex().encode(), base64.b64encode(OLD)), tmp_path / "key"
     file.write_bytes(text)
     with pytest.raises(KeyUnusable, match="chmod 600"):

@@ -12,7 +12,7 @@ from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
 @pytest.mark.full
 @given(st.integers(0, 5 * CHUNK_BYTES), st.integers(0, 3 * CHUNK_BYTES))
-def test_chunk_ranges_cover_the_range(offset: int, size: int) -> None:
+def test_a_byte_range_is_split_into_contiguous_ranges_within_chunks(offset: int, size: int) -> None:
     position = offset
     for chunk, pos, length in chunk_ranges(offset, size):
         assert chunk * CHUNK_BYTES + pos == position
@@ -23,7 +23,9 @@ def test_chunk_ranges_cover_the_range(offset: int, size: int) -> None:
 
 @pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 20)), max_size=8), st.integers(0, 300), st.integers(1, 300))
-def test_extent_ranges_cover_the_range(steps: list[tuple[int, int]], pos: int, length: int) -> None:
+def test_mapping_a_byte_range_to_extents_and_holes_covers_every_byte_once(
+    steps: list[tuple[int, int]], pos: int, length: int
+) -> None:
     extents, position = [], 0
     for number, (gap, size) in enumerate(steps):
         extents.append(SliceExtent(position + gap, size, number + 1, 7, 100, False))
@@ -41,7 +43,7 @@ def test_extent_ranges_cover_the_range(steps: list[tuple[int, int]], pos: int, l
 
 @pytest.mark.full
 @given(st.integers(1, 10_000), st.integers(1, 999), st.data())
-def test_block_ranges_cover_the_range(size: int, block_bytes: int, data: st.DataObject) -> None:
+def test_mapping_a_byte_range_to_blocks_covers_every_byte_once(size: int, block_bytes: int, data: st.DataObject) -> None:
     off = data.draw(st.integers(0, size))
     length = data.draw(st.integers(0, size - off))
     position = off

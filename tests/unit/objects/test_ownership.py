@@ -32,7 +32,7 @@ def test_different_urls_of_one_directory_are_recognized_as_the_same_store(
     assert list(store.list("")) == []
 
 
-def test_only_the_owner_may_delete(store: ObjectStore) -> None:
+def test_only_the_volume_that_owns_the_objects_may_delete_them(store: ObjectStore) -> None:
     assert ownership.deletable_above(store, "docs", OwnerId("c2", "u2")) == 0  # there is no owner or sharing record yet
     ownership.write(store, "docs", OWNER)
     sharing.declare(store, "docs", "ab", 7)

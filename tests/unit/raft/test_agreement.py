@@ -33,7 +33,7 @@ def agreement_up_to(newest: int) -> Agreement:
     return agreement
 
 
-def test_matching_digests_give_no_verdict() -> None:
+def test_no_node_is_judged_diverged_while_all_digests_match() -> None:
     agreement = agreement_up_to(20)
     assert agreement.newest == (20, right(20))
     for index in (3, 7, 20):
@@ -65,7 +65,7 @@ def test_the_shared_index_is_the_highest_on_which_a_majority_agrees() -> None:
     assert agreement.shared_index(FIVE) == 12
 
 
-def test_this_node_is_outvoted_even_if_peers_first_report_different_indexes() -> None:
+def test_a_node_detects_its_own_divergence_even_if_peers_report_different_indexes() -> None:
     agreement = agreement_up_to(20)
     for index in (8, 11, 14):
         agreement.report("n2", index, wrong(index))
@@ -99,7 +99,7 @@ def test_a_majority_of_voters_decides_which_digest_is_wrong(
     assert agreement.judge("n1", voters) == (None if expected is None else DigestVerdict(10, frozenset(expected)))
 
 
-def test_a_report_ahead_of_this_node_is_compared_once_it_catches_up() -> None:
+def test_a_digest_report_for_a_future_index_is_compared_once_the_node_reaches_that_index() -> None:
     agreement = agreement_up_to(5)
     assert agreement.report("n2", 8, wrong(8)) == 0
     assert agreement.report("n2", 9, wrong(9)) == 0
@@ -144,7 +144,7 @@ def test_the_number_of_stored_digests_is_bounded() -> None:
     st.dictionaries(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40), max_size=2),
     st.lists(st.tuples(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40)), max_size=80),
 )
-def test_a_correct_node_is_never_judged_wrong_while_a_majority_is_correct(
+def test_the_digest_check_blames_no_correct_node_while_a_majority_is_correct(
     broken: dict[str, int], reports: list[tuple[str, int]]
 ) -> None:
     """At most two of five nodes diverge, each permanently from some index on."""

@@ -95,7 +95,7 @@ def test_a_certificate_is_accepted_until_it_expires(tmp_path: Path) -> None:
 
 @pytest.mark.full
 @on_both_loops
-async def test_a_node_of_the_dropped_ca_is_disconnected_and_the_others_reconnect(tmp_path: Path) -> None:
+async def test_dropping_a_ca_disconnects_the_nodes_that_still_use_its_certificates(tmp_path: Path) -> None:
     ours = tmp_path / "ours"
     certificates(ours, "n1", "n2", "n3")
     add_ca(ours)

@@ -248,7 +248,7 @@ async def test_a_failed_sync_stops_the_replicator(inline: bool) -> None:
     await replicator.stop()
 
 
-async def test_a_failing_apply_rejects_the_batch_whose_sync_is_under_way() -> None:
+async def test_proposals_that_are_being_synced_fail_when_an_earlier_entry_fails_to_apply() -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, policy=FixedPolicy(inline=False))
     gate = Gate(disk)
@@ -395,7 +395,7 @@ async def test_the_error_for_a_stale_hard_state_advises_deleting_only_that_file(
         await make(disk, Counter()).start()
 
 
-async def test_a_directory_that_lost_its_members_does_not_become_a_single_server() -> None:
+async def test_a_node_that_lost_its_membership_file_does_not_start_as_a_single_server() -> None:
     """The directory may belong to a node of a larger cluster, whose log is empty after it has installed a state image."""
     disk, state = FaultyDisk(), Counter()
     await (await started(disk, state)).stop()
@@ -415,7 +415,7 @@ async def test_a_single_server_leads_without_opening_a_port(monkeypatch: pytest.
     await replicator.stop()
 
 
-async def test_a_start_without_room_for_its_first_entry_fails_and_loses_nothing() -> None:
+async def test_starting_on_a_full_disk_fails_without_losing_entries() -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, Counter())
     await replicator.propose(b"kept")

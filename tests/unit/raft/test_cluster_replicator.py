@@ -356,7 +356,7 @@ async def test_a_leader_whose_state_machine_fails_stops_and_is_replaced(cluster:
     await until(lambda: any(n.running.leading for n in cluster.nodes.values() if n is not leader), "another leads")
 
 
-async def test_a_failing_leader_answers_pending_calls_before_it_calls_on_leading(cluster: Cluster) -> None:
+async def test_a_failing_leader_answers_pending_calls_before_it_reports_losing_leadership(cluster: Cluster) -> None:
     """After `on_leading`, the server reports to its callers that nothing was logged, which would be wrong for these calls."""
     leader = cluster.leader().running
     calls = [leader.propose(b"%d" % number) for number in range(3)]
@@ -436,7 +436,9 @@ async def test_a_proposal_made_during_a_sync_is_written_by_the_next_sync(slow_di
     assert await asyncio.wait_for(asyncio.gather(first, second), 10) == [1, 2]
 
 
-async def test_an_image_cancelled_during_a_sync_does_not_stop_the_node(slow_disk: tuple[Node, threading.Event]) -> None:
+async def test_cancelling_an_image_save_during_a_log_sync_does_not_stop_the_node(
+    slow_disk: tuple[Node, threading.Event],
+) -> None:
     node, ready = slow_disk
     first = node.running.propose(b"first")
     await until(lambda: node.running.busy, "a sync runs")

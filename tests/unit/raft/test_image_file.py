@@ -239,7 +239,7 @@ def test_a_received_image_equals_the_original(tmp_path: Path, large: tuple[Image
     assert list(tmp_path.iterdir()) == []
 
 
-def test_only_the_piece_at_the_current_offset_is_accepted(large: tuple[ImageMeta, bytes]) -> None:
+def test_an_incoming_image_accepts_only_the_piece_at_its_current_offset(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     incoming = IncomingImage(FaultyDisk(), DIRECTORY, info)
     assert incoming.write(100, data[100:200]) == 0
@@ -314,7 +314,7 @@ def test_a_power_loss_while_receiving_loses_at_most_one_piece(large: tuple[Image
         assert read_all(disk, PATH)[1:] == (big_chunks(), info.checksum), f"seed {seed}"
 
 
-def test_a_received_file_that_is_damaged_is_dropped(large: tuple[ImageMeta, bytes]) -> None:
+def test_a_received_state_image_is_discarded_if_it_is_damaged(large: tuple[ImageMeta, bytes]) -> None:
     info, data = large
     rng = random.Random(3)
     for offset in (0, 10, 50, info.size - 40, info.size - 1, *(rng.randrange(info.size) for _ in range(5))):

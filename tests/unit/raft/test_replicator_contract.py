@@ -110,7 +110,7 @@ async def test_proposals_are_applied_and_answered_in_the_order_of_the_calls(node
     assert indexes == sorted(set(indexes))
 
 
-async def test_a_restart_replays_unapplied_entries_without_hints(node: Node) -> None:
+async def test_entries_replayed_after_a_restart_carry_no_proposal_hints(node: Node) -> None:
     indexes = [(await node.replicator.propose(b"%d" % number, "hint"))[0] for number in range(10)]
     await node.restart(index_applied=indexes[3])
     assert node.state.applied == [(index, b"%d" % number, None) for number, index in enumerate(indexes)][4:]

@@ -42,7 +42,7 @@ def test_nodes_that_differ_from_a_majority_of_voters_are_judged_wrong(
     assert reported(**digests).judge(7, voters) == frozenset(wrong.split())
 
 
-def test_only_recent_indexes_and_each_nodes_first_report_are_kept() -> None:
+def test_state_reports_are_kept_only_for_recent_indexes_and_are_never_overwritten() -> None:
     reports = StateReports()
     for index in range(1, 3 * MARKERS_MAX):
         reports.report("n1", index, b"a")

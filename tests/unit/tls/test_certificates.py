@@ -223,7 +223,7 @@ def test_a_client_certificate_authenticates_a_client_but_not_a_server(made: Path
         handshake(client, server)
 
 
-def test_contexts_require_a_peer_certificate_and_tls_1_3(made: Path) -> None:
+def test_tls_contexts_require_a_peer_certificate_and_tls_1_3(made: Path) -> None:
     for make in (tls.server_context, tls.client_context):
         context = make(TlsFiles.of(made, "n1"))
         assert context.verify_mode is ssl.CERT_REQUIRED
@@ -364,7 +364,7 @@ def test_a_certificate_without_a_keelfs_principal_is_refused(files: TlsFiles) ->
         tls.own_principal(TlsFiles(files.ca, files.ca, files.key))
 
 
-def test_contexts_are_rebuilt_only_when_the_files_change_and_are_valid(
+def test_tls_contexts_are_rebuilt_only_when_the_files_change_and_are_valid(
     files: TlsFiles, made: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     contexts = tls.Contexts(files)
@@ -392,7 +392,7 @@ def test_an_expired_ca_is_tolerated_next_to_a_valid_one(files: TlsFiles, made: P
         tls.server_context(files)
 
 
-def test_contexts_do_not_reload_another_nodes_certificate(
+def test_a_tls_reload_refuses_the_certificate_of_another_node(
     files: TlsFiles, made: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = [time.time()]

@@ -71,12 +71,12 @@ def test_the_volume_owns_its_prefixes_in_each_of_its_stores() -> None:
     "settings",
     [{"sources": "s3://b"}, {"sources": ["file:///etc"]}, {"sources": [1]}, {"sources": ["s3://b"] * 65}],
 )
-def test_invalid_sources_are_refused(settings: dict[str, Any]) -> None:
+def test_invalid_import_sources_are_refused(settings: dict[str, Any]) -> None:
     with pytest.raises(FsError):
         sources.checked(settings)
 
 
-def test_a_volume_cannot_have_both_sources_and_presigned_access() -> None:
+def test_a_volume_cannot_have_both_import_sources_and_presigned_access() -> None:
     world = World()
 
     def refusal(**changes: object) -> str:

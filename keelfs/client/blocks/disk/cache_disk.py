@@ -31,7 +31,7 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt, BlockId
 from keelfs.objects.local_dir import write_all
 
-#: The suffix of files that are kept for a cache group, whose members may have forged them (group/holdings.py).
+#: The suffix of files that are kept for a cache group. Other members may have forged their contents (group/holdings.py).
 UNVERIFIED: Final = ".group"
 _READ_FLAGS: Final = os.O_RDONLY | OPEN_FLAGS
 _FILE_BYTES_MAX: Final = 2 * block.BLOCK_BYTES_MAX
@@ -93,7 +93,8 @@ class CacheDisk:
                 size = min(info.st_size, _FILE_BYTES_MAX)
                 offset = max(size + offset, 0) if offset < 0 else min(offset, size)
                 data = os.pread(fd, size - offset if length is None else min(length, size - offset), offset)
-                # In a file of pieces, a read of the trailer or of a hole does not count as a use.
+                # In the sparse file of a partly cached object (`put_pieces`), reading the trailer or a hole does not count as a
+                # use.
                 if not key.endswith(PIECES) or (offset + len(data) < size and any(data[-16:])):
                     self._record_read(fd, info)
                 return data
@@ -132,8 +133,8 @@ class CacheDisk:
     def holds(self, key: str, *, renew: bool = False) -> bool:
         """Return whether the whole object is cached.
 
-        `renew` means that a user has explicitly asked for the object. A cached object then counts as reused. For an absent one,
-        the next `put` evicts whatever is necessary.
+        `renew` means that a user has explicitly asked for the object. If the object is cached, it is then marked as reused,
+        which delays its eviction. If it is not, the next `put` of the object evicts whatever is necessary to admit it.
         """
         path = f"{self._root}/{key}"
         is_cached = os.access(path, os.F_OK)
@@ -154,8 +155,8 @@ class CacheDisk:
     def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
         """Offer a whole object to the cache, and return whether it was admitted. It replaces any pieces of that object.
 
-        If `displaces` is false, nothing is evicted for it. `is_read` is false for a warm-up, whose block no program has read
-        yet.
+        If `displaces` is false, nothing is evicted to make room. Pass `is_read=False` if no program has read the block yet, as
+        in a warm-up.
         """
         reason = OfferReason.READ if is_read else OfferReason.PREFETCHED
         if not displaces:
@@ -213,7 +214,9 @@ class CacheDisk:
         """Remove a damaged file."""
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
         self.health.note_damage()
-        if not key.endswith(UNVERIFIED):  # otherwise any group member could take the disk out of service
+        # Damage in a cache group's file does not count against the disk. Otherwise any member could take the disk out of
+        # service by sending bad data.
+        if not key.endswith(UNVERIFIED):
             self.health.record_fault(DAMAGE, "many of its files are damaged")
         self.remove(key)
 
@@ -264,13 +267,14 @@ class CacheDisk:
                 return False
             block.check(os.pread(fd, size, 0), block_id)
         except BlockCorrupt:
-            return False  # a hole that is smaller than a page, or damage, which a later read repairs
+            # The file still has a hole that is smaller than a page, or it is damaged. A later read repairs it.
+            return False
         finally:
             os.close(fd)
         return True
 
     def _create(self, path: str) -> int:
-        for _ in range(3):  # eviction removes empty directories, and a user may remove any
+        for _ in range(3):  # Retry, because eviction or a user may remove the parent directory at any time.
             with contextlib.suppress(FileNotFoundError):
                 return os.open(path, os.O_RDWR | os.O_CREAT | OPEN_FLAGS, 0o600)
             with contextlib.suppress(FileNotFoundError):
@@ -288,7 +292,10 @@ class CacheDisk:
         os.makedirs(self._root, mode=0o700, exist_ok=True)
 
     def maintain(self) -> None:
-        """Do a tick's share of counting and evicting. It creates nothing, so it does not get in the way of `rm -r`."""
+        """Do one tick's work of measuring the cache's size and evicting files.
+
+        This creates no files, so it does not interfere with an `rm -r` of the cache.
+        """
         try:
             self.usage.sweep()
             self.space.shrink()

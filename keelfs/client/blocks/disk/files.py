@@ -1,4 +1,7 @@
-"""The files below `blocks`: their names, what they cost, and two ways to visit ten million of them with little memory."""
+"""The files in a cache's `blocks` directory: their names and their disk usage.
+
+`counts` and FileSampler traverse these files, and need little memory even for ten million of them.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +95,8 @@ def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], f
 class FileSampler:
     """Cycles through all cached files, to sample them for eviction.
 
-    The files of one directory are of similar age, so it interleaves several randomly chosen directories.
+    The files in one directory are of similar age. To get a mix of ages, the sampler interleaves several randomly chosen
+    directories.
     """
 
     def __init__(self, top: str, rng: random.Random) -> None:

@@ -15,11 +15,12 @@ A = TypeVar("A")
 
 TICK_S: Final = 1.0
 TIMEOUT_TICKS: Final = 5
-#: What an event adds to a disk's score. A power failure damages the files that were written last, so damage counts little.
+#: The points that an I/O error and a damaged file add to a disk's fault score. Damage counts for little, because a power
+#: failure damages recently written files even on a healthy disk.
 ERROR: Final = 24
 DAMAGE: Final = 4
 _DAMAGE_REPORTED_TICKS: Final = 15  # longer than the time between two reports to the leader
-_SCORE_MAX: Final = 64  # each tick takes 1 off
+_SCORE_MAX: Final = 64  # At this fault score, a disk is taken out of service. The score drops by 1 per tick.
 
 
 class DiskHealth:
@@ -53,7 +54,7 @@ class DiskHealth:
 
     @contextlib.contextmanager
     def holding(self, lock: threading.Lock) -> Iterator[None]:
-        """Hold a lock. Waiting for it does not count towards the timeout, because its holder is watched."""
+        """Hold a lock. Waiting for it does not count toward the timeout: if the disk hangs, the lock's holder times out."""
         while not lock.acquire(timeout=TICK_S):
             self.progress()
         try:

@@ -1,4 +1,4 @@
-"""Remembers when the blocks that the cache has refused or evicted were last read.
+"""Remembers the last read times of blocks that the cache has refused or evicted.
 
 The history is a hash table in a file, without a lock. A new entry overwrites an old one, and a lost or wrong entry costs at
 most one miss.
@@ -17,7 +17,7 @@ from keelfs.client.blocks.disk.files import OPEN_FLAGS
 from keelfs.client.blocks.disk.policy import PastReads
 
 _SLOT: Final = struct.Struct("<Qqq")  # the hash of a name, and its PastReads
-_BYTES_PER_SLOT: Final = 64 << 10  # of the cache's limit
+_BYTES_PER_SLOT: Final = 64 << 10  # the table has one slot per this many bytes of the cache's limit
 _SLOTS_MIN: Final = 1 << 14
 _SLOTS_MAX: Final = 1 << 24
 

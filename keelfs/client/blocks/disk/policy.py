@@ -1,10 +1,11 @@
 """Decides which block, if any, a full cache evicts for a new one. Pure logic; times are nanoseconds since the epoch.
 
-- A block that is read for the first time replaces only one that has expired. So a scan does not evict the working set.
-- A block that was read before replaces only one that has not been used since then. So a new working set gets in, and a data
-  set that is larger than the cache does not evict the blocks that the same epoch still needs.
-- If the victim was reused and has not expired, the new block needs two such earlier reads. With shuffled epochs, a single one
-  can be a coincidence.
+- If the new block is being read for the first time, the victim must have expired (KEPT_NS). So a scan does not evict the
+  working set.
+- If the new block was read before, the victim must have been unused since that earlier read. So a new working set can enter the
+  cache, but a data set that is larger than the cache does not evict blocks that the current training epoch still needs.
+- If the victim was reused and has not expired, the new block must have had two earlier reads since the victim's last use. With
+  shuffled training epochs, a single such read can be a coincidence.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ REUSED: Final = 2
 #: How long after its last use a block expires, indexed by its number of reads.
 KEPT_NS: Final = (600 * SECOND_NS, 600 * SECOND_NS, 6 * 3600 * SECOND_NS)
 _POOL_MAX: Final = 2048
-#: The last three digits of a file's mtime encode its number of reads, which is the index here. Any other digits mean one read.
+#: The last three digits of a file's mtime encode how often it was read: `_MARKS[n]` stands for n reads. Any other digits mean
+#: one read.
 _MARKS: Final = (1, 0, 2)
 _READS: Final = {mark: reads for reads, mark in enumerate(_MARKS)}
 

@@ -1,4 +1,7 @@
-"""A cache directory in a place such as /var/tmp. A cleaner may remove it, and another user may then take its name."""
+"""Guards a cache directory in a shared location such as /var/tmp.
+
+A cleanup job may remove the directory, and another user may then create one with the same name.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from keelfs.base.local_files import open_fd
 
 
 class PrivateDirectory:
-    """Keeps a directory open. `path` resolves to the directory that `reopen` last checked, even if that has been replaced."""
+    """Keeps a directory open. `path` resolves to the directory that `reopen` last checked, even if another now has its name."""
 
     def __init__(self, name: Path) -> None:
         self._name = name

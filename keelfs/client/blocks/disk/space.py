@@ -1,4 +1,7 @@
-"""Keeps a cache directory within its limit, and a share of its disk free. It applies policy.py to samples of the files."""
+"""Keeps a cache directory within its size limit, and keeps a fraction of its disk free.
+
+The files to evict are chosen from random samples, by the rules in policy.py.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from keelfs.client.blocks.disk.usage import CacheUsage
 
 _SAMPLES_PER_VICTIM: Final = 8
 _SAMPLES_AT_FIRST: Final = 1024
-#: If a sample has no candidate, most files are pinned. The long search that follows is made at most once a minute.
+#: If a sample has no file that can be evicted, most files are pinned. A long search then follows, but at most once a minute.
 _SEARCH_ROUNDS: Final = 64
 _SEARCH_PAUSE_NS: Final = 60 * SECOND_NS
 _POLL_S: Final = 0.002
@@ -32,7 +35,7 @@ _log = get_logger(__name__)
 
 
 class Shortage(NamedTuple):
-    """How far a disk is below the share that should stay free. A negative number is a surplus."""
+    """How many bytes and inodes a disk lacks to reach its target of free space. A negative number is a surplus."""
 
     size: int
     inodes: int
@@ -130,7 +133,8 @@ class CacheSpace:
             if not missing:
                 self.mark_full(size)
             return None
-        if not (oldest := self._oldest()) and missing:  # another program has removed the files
+        # If the cache counts as full but has nothing to evict, another program has removed files. So count them again.
+        if not (oldest := self._oldest()) and missing:
             self._usage.sweep(at_once=True)
             missing = self._usage.used + size - self._usage.limit
         # A block makes room only for itself. `shrink` evicts any further excess.

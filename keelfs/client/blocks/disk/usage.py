@@ -1,11 +1,11 @@
 """The size and the limit of a cache directory, in one small file that all its processes update under flock(2).
 
-The size is an estimate. A process adds a file's bytes before it writes them, so a crash leaves the size too large. A slow sweep
-counts the files and corrects it. The sweep's position is in the record, so even a short-lived process can take the next step. A
-missing or damaged record starts a sweep.
+The size is an estimate. A process adds a file's bytes before it writes them, so a crash leaves the size too large. A slow
+*sweep* over all files corrects the size. The usage file also stores the sweep's position, so even a short-lived process can
+take the next step. If the usage file is missing or damaged, a new sweep starts.
 
-The largest limit of all processes applies. Only the mountpoint that has set it can lower it at once. Others can lower it when
-it has not been renewed for a week.
+If processes have different limits, the largest applies. Only the mountpoint that set the limit can lower it immediately. Other
+processes can lower the limit once it has not been renewed for a week.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ _PAUSE_PER_ENTRY_NS: Final = SECOND_NS // 1000
 _PAUSE_MAX_NS: Final = 6 * 3600 * SECOND_NS
 _LOCK_TRIES: Final = 200
 _LOCK_PAUSE_S: Final = 0.001
-_NUMBERS: Final = struct.Struct("<8qH")  # the last is the length of the position, which follows. Then comes a CRC-32
+# The fixed part of a _Record. The last number is the length of the encoded `position`. That position and a CRC-32 follow.
+_NUMBERS: Final = struct.Struct("<8qH")
 
 
 @dataclass(slots=True)
@@ -49,8 +50,8 @@ class _Record:
     owner: int = 0  # a hash of the mountpoint that has set the limit
     set_ns: int = 0  # when the limit got its value
     renewed_ns: int = 0
-    due_ns: int = 0  # the sweep's next step
-    counted: int = 0  # bytes up to `position`
+    due_ns: int = 0  # when the sweep's next step is due
+    counted: int = 0  # the bytes that the sweep has counted, up to `position`
     entries: int = 0
     position: Folder = ()
 
@@ -73,7 +74,7 @@ class _Record:
 
     def add(self, folder: Folder, size: int) -> None:
         self.used = max(self.used + size, 0)
-        if folder <= self.position:  # the sweep will not come here again
+        if folder <= self.position:  # the sweep has already passed this folder, and would miss the change
             self.counted += size
 
 
@@ -94,7 +95,7 @@ class CacheUsage:
         self._lock = threading.Lock()
         self._has_asserted_limit = False
         self._is_saved = False  # whether the last call's changes were written to the file
-        self._unsaved = 0  # bytes
+        self._unsaved = 0  # the change in size, in bytes, that is not in the usage file yet
         self._tries = _LOCK_TRIES
 
     def take(self, path: str, size: int) -> int:

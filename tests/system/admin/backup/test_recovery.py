@@ -228,7 +228,7 @@ def test_an_unavailable_backup_store_blocks_no_writes_and_loses_no_data(home: Pa
 
 
 @pytest.mark.full
-def test_a_restore_from_a_shared_store_needs_the_cluster_and_its_key(home: Path) -> None:
+def test_a_restore_from_a_shared_store_requires_choosing_a_cluster_and_giving_its_key(home: Path) -> None:
     (home / "drill").mkdir()
     with quick_cluster(home) as real, quick_cluster(home / "drill") as drill:
         write(real.start_mounted() / "state", b"January")

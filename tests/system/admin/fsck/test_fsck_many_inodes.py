@@ -20,7 +20,7 @@ DIRECTORIES = 2 * STEP_SLICES // FILES_EACH + 1
 
 
 @pytest.mark.full
-def test_fsck_finds_a_large_volume_clean_offline_and_during_writes(home: Path) -> None:
+def test_a_large_volume_passes_fsck_both_offline_and_during_writes(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()
         assert cluster.server.stop() == 0

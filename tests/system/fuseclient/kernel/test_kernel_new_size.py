@@ -278,7 +278,7 @@ def overtake_answer(mnt: LiveMount, call: Callable[[], bool], invalidate: Callab
 
 @pytest.mark.parametrize("overtake", [overtake_request, overtake_answer])
 @pytest.mark.parametrize("case", ["mode", "size", "size, dropping pages", "size, after a read"])
-def test_an_invalidation_without_a_change_does_not_hide_an_earlier_change(
+def test_a_spurious_invalidation_does_not_hide_an_earlier_change(
     mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtake: Callable[..., bool], case: str
 ) -> None:
     """A reconnect, the end of a watch and another mount's exclusive lease all cause such invalidations."""

@@ -44,7 +44,9 @@ def effective_uid(status: str) -> int:
 
 
 @pytest.mark.parametrize("changed", [False, True], ids=["unchanged", "changed"])
-def test_a_program_that_changes_while_it_starts_gets_no_privileges(live: Callable[..., LiveMount], changed: bool) -> None:
+def test_a_program_whose_setuid_bit_is_cleared_during_exec_gets_no_privileges(
+    live: Callable[..., LiveMount], changed: bool
+) -> None:
     mnt = live(options=DriverOptions(suid=True), mount_options=MountOptions(nosuid=False))
     program = mnt.path / "program"
     with open("/usr/bin/cat", "rb") as cat:

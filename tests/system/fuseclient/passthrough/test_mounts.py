@@ -128,7 +128,7 @@ def test_a_mapping_follows_changes_after_its_descriptor_is_closed(model: Model, 
 
 
 @pytest.mark.parametrize("where", ["here", "there"])
-def test_a_closed_files_copy_survives_attribute_changes_but_not_writes(model: Model, where):
+def test_the_passthrough_copy_of_a_closed_file_survives_attribute_changes_but_not_writes(model: Model, where):
     os.close(open_backed(model.mount.path, model.here))
     path = getattr(model, where)
     path.chmod(0o600)
@@ -264,7 +264,7 @@ def test_warm_up_evicts_idle_copies_but_never_a_copy_in_use(cluster):
 
 
 @pytest.mark.full
-def test_a_copy_in_use_grows_only_within_the_limit_but_keeps_getting_updates(cluster):
+def test_an_open_backing_file_stops_growing_at_the_size_limit_but_is_still_updated(cluster):
     for name in ("log", "idle"):
         (cluster.mountpoint / name).write_bytes(bytes(SIZE))
     tight, there = cluster.mount("tight", "--passthrough", "11MiB"), cluster.mountpoint / "log"

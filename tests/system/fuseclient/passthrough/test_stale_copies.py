@@ -28,7 +28,7 @@ def overwrite(path: Path, old: bytes) -> bytes:
     return new
 
 
-def test_a_revoked_mount_refuses_opens_and_updates_no_copy_until_regranted(cluster: Cluster, home: Path):
+def test_a_revoked_mount_refuses_opens_and_stops_updating_its_backing_files(cluster: Cluster, home: Path):
     there, url, old = cluster.mountpoint / "team/model", f"{cluster.url}/team", os.urandom(SIZE)
     there.parent.mkdir()
     there.write_bytes(old)
@@ -46,7 +46,7 @@ def test_a_revoked_mount_refuses_opens_and_updates_no_copy_until_regranted(clust
     cluster.unmount("revoked")
 
 
-def test_a_partitioned_mount_only_delays_a_change_and_later_updates_its_copy(cluster: Cluster):
+def test_a_partitioned_mount_refreshes_its_passthrough_copy_after_reconnecting(cluster: Cluster):
     there, old = cluster.mountpoint / "cut-off", os.urandom(SIZE)
     there.write_bytes(old)
     with Proxy(int(cluster.address.rpartition(":")[2])) as proxy, ThreadPoolExecutor(1) as thread:
@@ -67,7 +67,7 @@ def test_a_partitioned_mount_only_delays_a_change_and_later_updates_its_copy(clu
         cluster.unmount("far")
 
 
-def test_in_a_store_outage_copies_follow_truncations_and_new_opens_are_not_stale(
+def test_passthrough_sees_truncations_and_opens_no_stale_copy_during_a_store_outage(
     cluster: Cluster, moto: int, monkeypatch: pytest.MonkeyPatch
 ):
     url, old, new = cluster.url_of("remote"), os.urandom(SIZE), os.urandom(MIB)

@@ -106,7 +106,7 @@ async def test_a_recorded_loss_survives_failed_attempts_to_open_its_volume(tmp_p
 
 
 @pytest.mark.parametrize("call", ["syncfs", "fsyncdir"])
-async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_path: Path, call: str) -> None:
+async def test_syncing_a_mount_fails_while_takeover_records_hold_unsaved_writes(tmp_path: Path, call: str) -> None:
     """This test uses no real mount, because Linux 7.3 and older do not send syncfs."""
     records = open_records(tmp_path, continues=False)
     with contextlib.closing(records.slots):
@@ -148,7 +148,7 @@ def test_a_crash_in_the_first_junction_crossing_does_not_skip_the_store_owner_ch
 
 
 @pytest.mark.full
-def test_changes_of_an_attached_volume_stay_recorded_while_its_key_is_missing(encrypted: tuple[Held, Path]) -> None:
+def test_unsaved_writes_to_an_attached_volume_survive_a_takeover_without_the_volume_key(encrypted: tuple[Held, Path]) -> None:
     mount, inner = encrypted
     with (inner / "f").open("wb", buffering=0) as file:
         file.write(b"secret" * 999)

@@ -40,7 +40,7 @@ def test_redaction_keeps_urls_ids_and_paths():
 
 
 @pytest.mark.parametrize("later", ["", "client=-----END PRIVATE KEY-----"])
-def test_a_client_name_that_looks_like_a_key_hides_no_other_line(later):
+def test_a_client_name_that_mimics_a_private_key_does_not_get_other_lines_redacted(later):
     others = "2026-01-01 [warning] refused client=eve.\n" * 2
     assert others in Redactor(()).text(f"session opened client=-----BEGIN PRIVATE KEY-----\n{others}{later}")
 

@@ -150,7 +150,7 @@ def doctor_report(*facts: object) -> dict:
     return checks.describe(checks.judge([f.Observation(type(fact), "it", fact) for fact in facts]))
 
 
-def test_every_check_accepts_healthy_facts():
+def test_every_doctor_check_passes_on_a_healthy_system():
     document = doctor_report(*HEALTHY)
     assert [finding for finding in document["findings"] if finding["status"] != "ok"] == []
     assert {finding["check"] for finding in document["findings"]} == {check.name for check in checks.CHECKS}
@@ -172,7 +172,7 @@ def test_doctor_exits_with_the_code_of_the_health_verdict():
     assert doctor_report(health("n2", "n3", leader=""))["exit_code"] == 11
 
 
-def test_a_missing_fact_is_reported_once():
+def test_doctor_reports_unavailable_information_as_one_finding():
     for unknown, status, code in ((f.Unknown("why"), "skipped", 0), (f.Unknown("why", failed=True), "problem", 3)):
         document = checks.describe(checks.judge([f.Observation(f.StoreFacts, "it", unknown)]))
         assert [(finding["check"], finding["status"], finding["text"]) for finding in document["findings"]] == [

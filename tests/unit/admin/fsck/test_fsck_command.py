@@ -31,7 +31,7 @@ def scene(tmp_path: Path) -> Scene:
     return build(tmp_path)
 
 
-def test_exit_codes_distinguish_clean_damaged_and_repaired(scene: Scene) -> None:
+def test_fsck_exit_codes_distinguish_clean_damaged_and_repaired_states(scene: Scene) -> None:
     assert fsck("--data", scene.data).exit_code == 0
     with contextlib.closing(Editor(scene)) as editor:
         editor.drop(*editor.entry("d/big"))
@@ -59,7 +59,7 @@ def test_an_unreachable_cluster_or_store_exits_with_8(tmp_path: Path) -> None:
     assert fsck("--data", scene.data).exit_code == 8
 
 
-def test_a_directory_in_use_is_refused(scene: Scene) -> None:
+def test_offline_fsck_refuses_a_data_directory_that_is_in_use(scene: Scene) -> None:
     with contextlib.closing(Editor(scene)):
         refused = fsck("--data", scene.data)
     assert refused.exit_code == 8
@@ -87,7 +87,7 @@ def test_usage_errors_exit_with_16(arguments: list[str]) -> None:
     assert refused.stderr
 
 
-def test_the_target_selects_the_volume_to_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsck_derives_the_volume_from_a_mount_path_or_url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A path on a mount, with or without a slash, selects that mount's volume."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mnt").mkdir()
@@ -96,7 +96,7 @@ def test_the_target_selects_the_volume_to_check(tmp_path: Path, monkeypatch: pyt
     assert {target: command.volume_of(target) for target in expected} == expected
 
 
-def test_ctrl_c_exits_with_32(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsck_exits_with_32_on_ctrl_c(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 

@@ -86,7 +86,7 @@ def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("forgery", ["other bytes", "a reference"])
-def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_path: Path, forgery: str) -> None:
+def test_a_deep_fsck_reports_an_object_that_does_not_match_its_digest(scene: Scene, tmp_path: Path, forgery: str) -> None:
     paths = [path_of(scene, index) for index in range(3)]
     ids = [ObjectNames("vol").block(str(path.relative_to(scene.objects))) for path in paths]
     digests = [block.prove(path.read_bytes(), block_id).digest for path, block_id in zip(paths, ids, strict=True)]
@@ -230,7 +230,7 @@ def test_an_unreachable_second_store_is_an_error_only_when_it_is_needed(scene: S
 
 
 @pytest.mark.parametrize(("damaged", "fine"), [("other:f", "vol"), ("d/big", "other")])
-def test_errors_in_another_volume_are_only_a_remark(tmp_path: Path, damaged: str, fine: str) -> None:
+def test_fsck_of_one_volume_mentions_errors_in_other_volumes_without_failing(tmp_path: Path, damaged: str, fine: str) -> None:
     scene = build(tmp_path)
     editor = Editor(scene)
     editor.change(damaged, nlink=7)

@@ -56,7 +56,7 @@ def test_columns_and_sorted_records_use_little_memory() -> None:
     assert (len(column), list(records), records.last_below(70)) == (100_000, list(range(5000)), 69)
 
 
-def test_a_full_temporary_disk_advises_setting_tmpdir(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fsck_suggests_setting_tmpdir_if_the_temporary_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "writev", lambda fd, parts: 3)
     with pytest.raises(ClientError, match="set TMPDIR"):
         TemporaryFiles(Processes()).runs().append(memoryview(b"run"))

@@ -51,7 +51,7 @@ def test_correct_accounts_pass_the_check(world: World, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("account_kind", ["directory", "user 0", "volume"])
-def test_a_wrong_account_is_reported(world: World, tmp_path: Path, account_kind: str) -> None:
+def test_the_quota_check_reports_an_account_with_wrong_usage(world: World, tmp_path: Path, account_kind: str) -> None:
     if account_kind == "volume":
         key = keys.ledger(world.volume)
         ledger = codec.decode_ledger(world.txn.data[key])

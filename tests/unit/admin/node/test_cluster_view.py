@@ -257,7 +257,7 @@ def test_status_doctor_dashboard_and_metrics_show_one_verdict(
     ]
 
 
-def test_each_site_advises_a_command_if_the_other_site_is_lost() -> None:
+def test_source_and_mirror_each_suggest_a_command_when_the_other_is_lost() -> None:
     [at_mirror] = verdict(replace(three_nodes(), **mirror(trouble="no server listens there"))).problems
     assert "`keelfs mirror promote`" in at_mirror.advice
     silent = changelog_pb2.KnownMirror(cluster="836f3879-15ae", own_store=True, silent_ms=90_000)

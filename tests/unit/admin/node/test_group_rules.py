@@ -28,7 +28,7 @@ def members_reply(members: str, leader: str = "a") -> admin_pb2.MembersReply:
 
 
 @pytest.mark.parametrize("missing", ["a", "a b?", "a b!", "a b~"])
-def test_a_missing_vote_is_detected_while_the_server_is_still_starting(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+def test_a_starting_node_detects_that_its_group_lacks_its_vote(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     """Regression: the check waited for the server to start.
 
     If its last run had coincided with an election, the node stayed ready for its whole recovery.
@@ -53,7 +53,7 @@ def test_a_missing_vote_is_detected_while_the_server_is_still_starting(monkeypat
         keeper.join()
 
 
-def test_a_group_uses_the_first_groups_members_if_none_of_its_nodes_exists() -> None:
+def test_a_raft_group_falls_back_to_the_first_groups_members_if_its_own_are_unknown() -> None:
     assert group_rules.desired_members((), FIRST) == group_rules.desired_members(("x", "y"), FIRST) == FIRST
     assert group_rules.desired_members(("c", "d", "x"), FIRST) == {"c": True, "d": True}
 
@@ -100,7 +100,7 @@ def waited_s(handover: LeaderHandover, reply: admin_pb2.MembersReply, start_s: i
 
 
 @pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a b* c", "a"])
-def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
+def test_a_leader_does_not_hand_over_to_a_node_that_is_not_ready(members: str) -> None:
     assert waited_s(LeaderHandover(2), members_reply(members)) is None
 
 

@@ -29,7 +29,7 @@ def leader(cluster: FakeCluster) -> FakeNode:
     return FakeNode(cluster, "n1")
 
 
-def test_an_empty_directory_becomes_a_learner(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+def test_a_node_with_an_empty_data_directory_joins_as_a_learner(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
     joining.add(leader, tmp_path / "n2", SETTINGS)
     added = cluster.membership.get("n2")
     assert added is not None
@@ -48,7 +48,9 @@ def test_adding_a_node_twice_changes_nothing(cluster: FakeCluster, leader: FakeN
     assert cluster.calls.count("n1 add") == 1
 
 
-def test_a_refused_add_leaves_the_directory_empty(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+def test_a_node_whose_join_is_refused_keeps_an_empty_data_directory(
+    cluster: FakeCluster, leader: FakeNode, tmp_path: Path
+) -> None:
     duplicate = node_settings.complete(name="n1", listen="127.0.0.1:200")
     with pytest.raises(ClientError, match="another disk"):
         joining.add(leader, tmp_path, duplicate)
@@ -56,7 +58,7 @@ def test_a_refused_add_leaves_the_directory_empty(cluster: FakeCluster, leader: 
     joining.add(leader, tmp_path, SETTINGS)  # the directory is still usable
 
 
-def test_an_add_whose_reply_was_lost_can_be_repeated(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
+def test_adding_a_node_can_be_repeated_after_a_lost_reply(cluster: FakeCluster, leader: FakeNode, tmp_path: Path) -> None:
     def lose(call: str) -> None:
         if call == "add":
             raise ClientError("did not answer in time.", exit_code=ExitCode.UNAVAILABLE)
@@ -82,7 +84,7 @@ def test_a_directory_of_another_cluster_is_refused(leader: FakeNode, tmp_path: P
     assert node_settings.read(tmp_path) == SETTINGS
 
 
-def test_a_directory_with_a_state_is_refused_and_keeps_it(leader: FakeNode, tmp_path: Path) -> None:
+def test_adding_a_node_refuses_a_data_directory_with_existing_state(leader: FakeNode, tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / "data.mdb").write_bytes(b"precious")
     with pytest.raises(ClientError, match="empty directory"):

@@ -18,7 +18,7 @@ from keelfs.tls.contexts import own_principal, server_context
 from tests.kit.real.cluster import keelfs
 
 
-def test_a_plan_is_created_once_and_then_reused(tmp_path: Path) -> None:
+def test_the_layout_of_a_local_cluster_is_created_once_and_then_reused(tmp_path: Path) -> None:
     plan = local_plan.plan(tmp_path / "d", 3)
     assert [node.name for node in plan.nodes] == ["n1", "n2", "n3"]
     addresses = [address for node in plan.nodes for address in (node.listen, node.admin, node.peer)]
@@ -34,7 +34,7 @@ def test_a_local_cluster_must_have_one_three_or_five_nodes(tmp_path: Path, count
     assert list(tmp_path.iterdir()) == []
 
 
-def test_changing_the_number_of_nodes_is_refused(tmp_path: Path) -> None:
+def test_the_node_count_of_an_existing_local_cluster_cannot_be_changed(tmp_path: Path) -> None:
     local_plan.plan(tmp_path, 3)
     with pytest.raises(ClientError, match="a cluster of 3"):
         local_plan.plan(tmp_path, 5)
@@ -65,7 +65,7 @@ def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_p
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"[]", b'{"format": 1, "nodes": []}', b'{"format": 1, "nodes": [{"name": "x"}]}'])
-def test_a_broken_plan_is_refused(tmp_path: Path, data: bytes) -> None:
+def test_an_invalid_cluster_json_file_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "cluster.json").write_bytes(data)
     with pytest.raises(ClientError, match=r"cluster\.json"):
         local_plan.plan(tmp_path, 3)
@@ -102,7 +102,7 @@ def test_a_lost_certificate_is_recreated(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_copied_directory_is_refused_until_the_old_path_resolves_to_it(tmp_path: Path, nodes: int) -> None:
+def test_a_copied_cluster_directory_is_refused_unless_the_old_path_links_to_the_copy(tmp_path: Path, nodes: int) -> None:
     plan = local_plan.plan(former := tmp_path / "old", nodes)
     copy = shutil.copytree(former, tmp_path / "new")
     with pytest.raises(ClientError, match=f"was set up as {former},"):
@@ -135,20 +135,22 @@ def test_only_one_process_can_lock_the_directory(tmp_path: Path) -> None:
         pass
 
 
-def test_ports_do_not_overlap() -> None:
+def test_allocated_port_ranges_do_not_overlap() -> None:
     first_ports = free_ports(20, 3)
     numbers = [port + offset for port in first_ports for offset in range(3)]
     assert len(set(numbers)) == 60
     assert all(1024 < number < 32768 for number in numbers)
 
 
-def test_planning_does_not_overwrite_a_users_file_called_path(tmp_path: Path) -> None:
+def test_planning_a_local_cluster_does_not_overwrite_an_existing_file_named_path(tmp_path: Path) -> None:
     (tmp_path / "path").write_text("mine")
     local_plan.plan(tmp_path)
     assert (tmp_path / "path").read_text() == "mine"
 
 
-def test_stopping_a_copy_does_not_unmount_the_originals_mounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_copied_local_cluster_does_not_unmount_the_mounts_of_the_original(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mount = Mock(source=local_plan.plan(original := tmp_path / "old").url, mountpoint=tmp_path / "mnt")
     monkeypatch.setattr(stopping, "keelfs_mounts", lambda: [mount])
     monkeypatch.setattr(stopping, "unmount_and_store", Mock())

@@ -38,7 +38,7 @@ def test_founding_turns_an_empty_directory_into_a_single_voter(tmp_path: Path) -
     assert node_settings.read(tmp_path / "d") == N1
 
 
-def test_founding_a_directory_twice_is_refused(tmp_path: Path) -> None:
+def test_a_data_directory_cannot_be_used_to_create_a_second_cluster(tmp_path: Path) -> None:
     node_directory.found_new_cluster(tmp_path, N1)
     with pytest.raises(ClientError, match="belongs to a cluster's node already"):
         node_directory.found_new_cluster(tmp_path, complete(name="n2", listen="127.0.0.1:1000"))
@@ -81,7 +81,7 @@ def test_a_non_loopback_address_requires_certificates(tmp_path: Path) -> None:
     assert not (tmp_path / "d").exists()
 
 
-def test_forget_leaves_the_directory_empty(tmp_path: Path) -> None:
+def test_undoing_a_join_leaves_the_node_directory_empty(tmp_path: Path) -> None:
     node_directory.join(tmp_path, N1, "11111111-1111-1111-1111-111111111111")
     assert node_directory.is_node(tmp_path)
     node_directory.undo_join(tmp_path)

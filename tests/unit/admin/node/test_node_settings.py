@@ -113,7 +113,7 @@ def test_a_server_without_flags_uses_node_json(tmp_path: Path) -> None:
     assert addresses == ("10.0.0.1:7420", "10.0.0.1:7421", "10.0.0.1:7422")
 
 
-def test_flags_override_node_json(tmp_path: Path) -> None:
+def test_command_line_flags_override_the_node_settings_file(tmp_path: Path) -> None:
     node_settings.write(tmp_path, SETTINGS)
     server_config = config(
         tmp_path, listen="127.0.0.1:99", peer="127.0.0.1:5", insecure=False, tls_ca="a", tls_cert="b", tls_key="c"

@@ -53,7 +53,9 @@ def view_with(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ),
     ],
 )
-def test_the_reported_site_loss_depends_on_the_best_mirror(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
+def test_the_data_at_risk_from_a_site_loss_is_reported_for_the_best_mirror(
+    mirrors: tuple[KnownMirror, ...], lost: str, note: str
+) -> None:
     view = view_with(*mirrors)
     assert [(backup.site_loss_text, backup.note) for backup in view.every_backup] == [(lost, note)]
     assert len(judge(view).problems) == sum(
@@ -77,7 +79,7 @@ def test_the_sources_health_reflects_the_problems_of_its_mirrors(fields: dict[st
     assert (verdict.level, [finding.kind for finding in (*verdict.problems, *verdict.warnings)]) == (level, [kind])
 
 
-def test_without_backups_only_a_mirror_limits_the_loss() -> None:
+def test_without_backups_the_estimated_data_loss_is_total_unless_a_mirror_exists() -> None:
     [alone], [mirrored] = view_with(**NO_BACKUPS).every_backup, view_with(mirror(lag_ms=5000), **NO_BACKUPS).every_backup
     assert (alone.server_loss_text, alone.site_loss_text) == ("everything", "everything")
     assert (mirrored.server_loss_text, mirrored.site_loss_text) == ("what the mirror lacks", "the last 5 s")

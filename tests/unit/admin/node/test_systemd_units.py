@@ -49,13 +49,13 @@ def test_each_unit_passes_systemd_analyze(name: str, tmp_path: Path) -> None:
     assert complaints(text.replace("Restart=", "Restrat="), name, tmp_path)
 
 
-def test_units_do_not_restart_after_permanent_errors() -> None:
+def test_systemd_units_do_not_restart_after_permanent_errors() -> None:
     assert settings("keelfs-meta@.service")["Type"] == settings("keelfs-mount@.service")["Type"] == ["notify"]
     assert settings("keelfs-meta@.service")["RestartPreventExitStatus"] == [f"{ServerExitCode.CONFIG} {ServerExitCode.CORRUPT}"]
     assert settings("keelfs-mount@.service")["RestartPreventExitStatus"] == [str(int(ExitCode.USAGE))]
 
 
-def test_the_server_unit_reads_the_credentials_file_that_health_advises() -> None:
+def test_the_systemd_unit_reads_the_credentials_file_named_in_the_health_advice() -> None:
     (file,) = settings("keelfs-meta@.service")["EnvironmentFile"]
     assert file == "-/etc/keelfs/meta-%i.env"  # a file:// store needs none
     failing = protection.GroupBackups(admin_pb2.BackupStatus(error="no credentials"), (), 0)

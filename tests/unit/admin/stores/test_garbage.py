@@ -131,7 +131,7 @@ def test_the_slice_id_is_parsed_from_an_object_key(slice_id: int, index: int, si
     assert slice_of("v", key + "0") in (None, slice_id)
 
 
-def test_a_key_with_an_out_of_range_number_has_no_slice() -> None:
+def test_an_object_key_with_an_out_of_range_slice_number_is_not_parsed_as_a_slice() -> None:
     assert slice_of("v", "v/chunks/281474976/281474976710/281474976710656_0_1") is None
 
 

@@ -120,5 +120,5 @@ class Garbage(RuleBasedStateMachine):
 
 
 @pytest.mark.budget(full_s=15)
-def test_a_leaked_slice_is_never_needed_again(budget: Budget) -> None:
+def test_a_slice_that_gc_considers_leaked_is_never_needed_again(budget: Budget) -> None:
     budget.run_machine(Garbage, steps=40)

@@ -162,7 +162,7 @@ def test_a_restarted_worker_copies_only_the_remaining_blocks(mirror: Mirror, mon
     assert mirror.worker().once().blocks == 0
 
 
-def test_later_data_is_copied_and_reported(mirror: Mirror) -> None:
+def test_a_mirror_copies_and_reports_data_written_after_its_first_pass(mirror: Mirror) -> None:
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
@@ -206,7 +206,9 @@ def test_a_lost_block_marks_its_volume_incomplete_until_a_check_finds_it(mirror:
     assert not mirror.reports[-1].incomplete
 
 
-def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_rescan_still_reports_a_block_that_was_lost_during_the_scan(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def lose_a_block(*_: Any, **__: Any) -> list[policies.PolicyFinding]:
         mirror.write(2, 20, damaged=True)
         assert worker.catch_up()
@@ -220,7 +222,9 @@ def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror,
     assert mirror.reports[-1].incomplete == [mirror.id]
 
 
-def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hourly_check_reports_a_bucket_rule_that_deletes_a_mirrors_objects(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
     worker = mirror.worker()
     worker.once()
     rules = {mirror.own.url: [policies.PolicyFinding(True, "a rule deletes objects")]}
@@ -284,7 +288,7 @@ def test_a_waiting_worker_is_replaced_when_the_store_address_changes(mirror: Mir
     assert mirror.has_all_blocks()
 
 
-def test_an_empty_store_at_the_sources_address_does_not_make_the_mirror_complete(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_mirror_reports_no_copy_progress_while_the_source_store_appears_empty(mirror: Mirror, tmp_path: Path) -> None:
     """Otherwise the source would report that losing its site loses nothing, and the mirror would allow its promotion."""
     worker = mirror.worker(patient=True, sleep=lambda _: setattr(mirror, "name", ""))
     worker.once()
@@ -352,7 +356,7 @@ def check_hourly(*groups: Mirror) -> None:
 
 
 @pytest.mark.usefixtures("at_once")
-def test_nothing_is_removed_while_the_source_store_is_unreachable(mirror: Mirror, tmp_path: Path) -> None:
+def test_a_mirror_removes_no_garbage_while_the_source_store_is_unreachable(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
@@ -507,7 +511,7 @@ def test_gc_keeps_objects_while_a_group_is_down(mirror: Mirror, monkeypatch: pyt
 
 @pytest.mark.full
 @pytest.mark.usefixtures("at_once")
-def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_removes_garbage_objects_in_bounded_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     def fake_list(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
         return (ObjectInfo(object_key("v", 1, index, 10), 10, 0.0) for index in range(8000 if prefix == "v/" else 0))
 
@@ -714,7 +718,9 @@ def test_a_probed_block_that_was_deleted_or_never_copied_is_not_a_loss(
     assert (scans.call_count, any(report.trouble for report in mirror.reports)) == (2, False)
 
 
-def test_a_late_probe_of_a_replaced_sample_causes_no_scan(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_does_not_rescan_its_store_because_of_an_outdated_probe_result(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first_samples: dict[object, object] = {}
 
     def report_the_first_samples(probe: Mock, _stores: object, _group: int, samples: dict[object, object]) -> None:

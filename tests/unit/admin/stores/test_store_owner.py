@@ -102,7 +102,7 @@ def denied() -> ClientError:
         ("denied", "old", "old"),
     ],
 )
-def test_adoption_depends_on_the_old_owners_state_and_on_being_requested_or_forced(
+def test_adoption_depends_on_the_old_owners_state_and_on_the_options_given(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, old_owner_state: str, owner_by_default: str, owner_on_request: str
 ) -> None:
     url = f"file://{tmp_path}/./objects/"
@@ -135,7 +135,9 @@ def test_a_volume_that_has_moved_to_another_raft_group_still_owns_its_objects(
     assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED) == expected
 
 
-def test_an_owner_at_another_machines_loopback_address_requires_force(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_claiming_a_store_needs_force_if_its_remote_owner_has_a_loopback_address(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     other = Cluster("third", f"file://{tmp_path}/objects")
     remote_owner = {"admins": "127.0.0.1:7421", "host": "another machine"}
     assert owner_after_claim(monkeypatch, tmp_path, other, Effort.ASKED, **remote_owner) == "old"

@@ -141,7 +141,7 @@ def put_segment(disk: CacheDisk, number: int, source: bytes = OBJECT) -> bool:
     )
 
 
-def test_pieces_use_only_their_own_space_and_become_an_object_when_complete(site: Site) -> None:
+def test_cached_segments_are_stored_sparsely_and_become_a_whole_object_when_complete(site: Site) -> None:
     disk = site.open()
     assert put_segment(disk, 1)
     assert disk.read_pieces("v/a", 0, 2 * SEGMENT_BYTES) == bytes(SEGMENT_BYTES) + OBJECT[SEGMENT_BYTES : 2 * SEGMENT_BYTES]
@@ -154,7 +154,7 @@ def test_pieces_use_only_their_own_space_and_become_an_object_when_complete(site
     assert (site.cached_names(), disk.read("v/a"), disk.usage.used) == ("a", OBJECT, files.pages(len(OBJECT)))
 
 
-def test_a_whole_object_replaces_its_pieces(site: Site) -> None:
+def test_caching_a_whole_object_replaces_its_cached_segments(site: Site) -> None:
     disk = site.open()
     put_segment(disk, 1)
     assert disk.put("v/a", (OBJECT,))
@@ -186,7 +186,7 @@ def test_written_blocks_evict_nothing_and_are_evicted_by_reads(site: Site) -> No
     assert site.cached_names() == "abc"
 
 
-def test_one_scan_keeps_the_working_set_but_repeated_passes_replace_it(site: Site) -> None:
+def test_the_cached_working_set_survives_one_scan_but_not_repeated_scans(site: Site) -> None:
     site.read(disk := site.open(4), "abcdabcd")
     site.read(disk, "mnopqrstuvwxyz")
     assert site.cached_names() == "abcd"
@@ -195,7 +195,7 @@ def test_one_scan_keeps_the_working_set_but_repeated_passes_replace_it(site: Sit
 
 
 @pytest.mark.parametrize("pause_s", [0, 86400])
-def test_a_data_set_above_the_limit_gets_hits_in_each_epoch(site: Site, pause_s: int) -> None:
+def test_a_data_set_larger_than_the_cache_gets_hits_in_each_epoch(site: Site, pause_s: int) -> None:
     site.read(disk := site.open(5), "abcdef")
     for _ in range(3):
         site.wait(pause_s)
@@ -247,7 +247,7 @@ def test_sampling_finds_the_old_files_among_many_directories(site: Site, monkeyp
 
 
 @pytest.mark.full
-def test_processes_share_one_limit_whatever_their_volumes(site: Site) -> None:
+def test_processes_share_one_cache_size_limit_across_volumes(site: Site) -> None:
     disks = [site.open(10, f"volume {number % 2}") for number in range(4)]
 
     def fill(disk: CacheDisk) -> None:
@@ -279,7 +279,7 @@ def test_a_second_user_with_a_smaller_limit_does_not_empty_the_cache(site: Site,
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_a_mountpoint_lowers_its_own_limit_unless_another_process_needs_it(site: Site, is_shared: bool) -> None:
+def test_a_remount_shrinks_the_cache_unless_another_process_has_a_higher_limit(site: Site, is_shared: bool) -> None:
     other = site.open(10)
     site.warm(site.open(10, owner="/mnt"), "abcdef")
     reopened = site.open(2, owner="/mnt")
@@ -324,7 +324,7 @@ def test_startup_scans_nothing_and_short_lived_processes_continue_the_sweep(
     assert disk.usage.used == 122 * PAGE
 
 
-def test_the_sweep_does_not_scan_if_it_cannot_record_its_progress(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_disk_cache_skips_its_sweep_if_the_progress_cannot_be_recorded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = site.open()
     (site.directory / "usage").unlink()
     monkeypatch.setattr(os, "scandir", pytest.fail)

@@ -60,7 +60,7 @@ def test_writers_evict_consumed_data_before_read_ahead_data() -> None:
     assert cached_blocks(memory) == [number for number in range(12) if number != 5]
 
 
-def test_unread_data_of_ended_streams_leaves_room_for_other_reads() -> None:
+def test_unused_read_ahead_blocks_are_evicted_to_make_room_for_other_reads() -> None:
     memory = BlockMemory(3200)
     for number in range(32):
         add(memory, number, ahead=True)

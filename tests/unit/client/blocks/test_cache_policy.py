@@ -76,7 +76,7 @@ def test_prefetching_and_then_reading_a_block_counts_as_one_use() -> None:
 
 @pytest.mark.parametrize("pace_s", [0.05, 5])
 @pytest.mark.parametrize(("old_passes", "new_passes"), [(1, 2), (3, 3)])
-def test_a_new_working_set_replaces_the_old_one(pace_s: float, old_passes: int, new_passes: int) -> None:
+def test_a_new_working_set_replaces_the_old_one_in_the_cache(pace_s: float, old_passes: int, new_passes: int) -> None:
     cache, new = Simulation(pace_s), data_set("new", 0.8)
     cache.hits(data_set("old", 1) * old_passes)
     cache.hits(new * new_passes)
@@ -98,7 +98,7 @@ def epochs(pace_s: float, share: float, *, is_shuffled: bool) -> list[float]:
 
 
 @pytest.mark.parametrize("pace_s", [0.05, 5, 100])  # an epoch ends before any block expires, or after all have
-def test_a_data_set_a_little_above_the_limit_gets_most_hits_in_each_epoch(pace_s: float) -> None:
+def test_a_data_set_slightly_larger_than_the_cache_mostly_hits_in_each_epoch(pace_s: float) -> None:
     """LRU eviction would give no hits at all if each epoch reads in the same order."""
     assert min(epochs(pace_s, 1.1, is_shuffled=False)) >= 0.89
     assert min(epochs(pace_s, 1.1, is_shuffled=True)) >= 0.8

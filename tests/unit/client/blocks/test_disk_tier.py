@@ -96,7 +96,7 @@ async def test_a_failed_read_of_a_range_counts_as_an_error_and_not_as_damage(dis
     assert await disk.fetches(0, BLOCK) == (code == errno.EIO)  # only then is the file removed
 
 
-async def test_writes_cache_only_short_blocks(disk: Disk) -> None:
+async def test_written_blocks_are_cached_on_disk_only_if_smaller_than_the_block_size(disk: Disk) -> None:
     await disk.write(CONTENT[: BLOCK + 9000])
     assert not await disk.fetches(BLOCK, 9000)
     assert await disk.fetches(1, 9000)
@@ -140,7 +140,9 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
     await path.close()
 
 
-async def test_read_blocks_are_cached_until_the_disk_falls_behind(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fetched_blocks_are_cached_on_disk_unless_the_write_queue_is_full(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     put_keys: list[str] = []
     monkeypatch.setattr(CacheDisk, "put", lambda _, key, **__: put_keys.append(key))
 

@@ -86,7 +86,7 @@ async def test_a_full_buffer_blocks_only_the_users_with_a_large_share() -> None:
     assert whole.by_user == {1: 102}
 
 
-def test_read_ahead_is_shared_per_user_and_not_per_stream() -> None:
+def test_read_ahead_is_divided_among_users_and_not_among_streams() -> None:
     ahead = ReadAhead(1 << 20, 64 << 20, lambda: 1 << 30, float)
     lone, many = ReadStream(0, 1), [ReadStream(0, 1) for _ in range(16)]
     for stream in [*many, lone] * 8:
@@ -94,7 +94,7 @@ def test_read_ahead_is_shared_per_user_and_not_per_stream() -> None:
     assert lone.window == sum(stream.window for stream in many) == 32 << 20
 
 
-async def test_many_users_fill_at_most_twice_the_buffer() -> None:
+async def test_the_dirty_data_of_many_users_is_limited_to_twice_the_buffer_size() -> None:
     whole = WriteBudget(10_000, BlockMemory(10_000))
     for user in range(500):
         USER.set(user)

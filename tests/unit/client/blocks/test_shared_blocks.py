@@ -69,7 +69,7 @@ async def test_a_reader_that_joins_another_files_fetch_does_not_inherit_its_erro
     assert (type(failure), data) == (error, PAYLOAD[100:110])
 
 
-async def test_the_server_is_asked_only_for_each_files_own_bytes() -> None:
+async def test_relayed_reads_of_a_shared_block_request_only_each_files_own_bytes() -> None:
     scene = Scene()
     scene.source.prefetch(REF, BlockSpan(0, REF.size), FilePosition(RELAYED, 500))
     assert await scene.read((RELAYED, 20), (RELAYED + 10, 100)) == [PAYLOAD[20:30], PAYLOAD[100:110]]

@@ -125,7 +125,7 @@ async def test_a_slow_request_is_hedged_and_the_first_success_wins() -> None:
 
 
 @simulated
-async def test_a_request_of_an_unmeasured_size_is_hedged_after_ten_seconds() -> None:
+async def test_a_store_request_without_latency_samples_for_its_size_is_hedged_after_10_s() -> None:
     store = await Store().warmed()
     assert await store.ask(9, 0.1, size=16 * MIB) == (9, 9)
     assert await store.ask(NEVER, 0.1, size=16 * MIB) == (0.1, 10.1)

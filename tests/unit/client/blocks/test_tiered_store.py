@@ -117,7 +117,7 @@ def test_a_damaged_copy_is_replaced_from_the_source(pair: Pair, start: int, leng
 
 
 @pytest.mark.parametrize(("start", "length"), [(0, len(PAYLOAD)), (70_000, 5)])
-def test_another_blocks_object_is_replaced_from_the_source(pair: Pair, start: int, length: int) -> None:
+def test_an_object_that_holds_the_wrong_block_is_replaced_from_the_source_store(pair: Pair, start: int, length: int) -> None:
     pair.put(pair.source)
     pair.target.put(KEY, [block.encode(PAYLOAD[::-1], NAMES.block(object_key("v", 8, 0, len(PAYLOAD))))])
     assert pair.read(start, length) == PAYLOAD[start : start + length]

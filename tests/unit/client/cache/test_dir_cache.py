@@ -100,7 +100,7 @@ def test_the_least_recently_used_directories_are_evicted_first() -> None:
     assert cache.get(2) is None
 
 
-def test_the_limit_holds_although_every_directory_is_in_use() -> None:
+def test_the_directory_cache_stays_bounded_when_every_directory_is_in_use() -> None:
     cache = DirCache(limit=10_000)
     for ino in range(1, 21):
         for cookie in range(3, 1003):

@@ -203,7 +203,7 @@ async def test_a_lookup_overtaken_by_a_leased_write_returns_no_stale_contents(bo
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
-async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, prefetch: bool, monkeypatch) -> None:
+async def test_a_warm_up_of_a_snapshot_gets_chunk_maps_from_listings(both: Scene, prefetch: bool, monkeypatch) -> None:
     both.one.fs = FileSystem(both.one.meta, both.one.data, FileSystemOptions(prefetch=prefetch))
     mount, counts = both.one, count_requests(both.one, monkeypatch)
     monkeypatch.setattr(mount.meta, "attachment", replace(mount.meta.attachment, snapshot=1))

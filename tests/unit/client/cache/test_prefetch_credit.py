@@ -57,7 +57,7 @@ async def reader(tmp_path: Path) -> AsyncIterator[Reader]:
 
 
 @pytest.mark.parametrize("shards", [128, pytest.param(1024, marks=pytest.mark.full)])
-async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader: Reader, shards: int) -> None:
+async def test_reading_a_few_checkpoint_shards_does_not_list_the_whole_directory(reader: Reader, shards: int) -> None:
     code, checkpoint = await reader.fill("code", 40), await reader.fill("checkpoint", shards)
     await reader.use(code)  # this earns no credit for another directory
     assert (await reader.use(checkpoint[-8:]))["entries"] <= FIRST_PAGE + 2  # plus the root's two entries

@@ -173,7 +173,7 @@ async def test_a_refused_listing_is_not_retried_after_each_lookup(tmp_path: Path
 
 
 @pytest.mark.full
-async def test_a_rank_that_skips_files_leaves_credit_for_other_directories(tmp_path: Path) -> None:
+async def test_strided_reads_in_one_directory_do_not_disable_prefetching_in_another(tmp_path: Path) -> None:
     site = Site(tmp_path, True)
     site.meta.populate(ROOT, [b"%d" % number for number in range(FILES, 2 * FILES)])
     other = site.meta.foreign(mkdir=pb.MkDir(parent=ROOT, name=b"other", mode=0o755)).inode.ino

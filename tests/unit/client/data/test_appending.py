@@ -114,7 +114,7 @@ async def test_an_append_after_a_truncate_by_another_mount_leaves_no_hole() -> N
     assert await mounts.content() == b"new"
 
 
-async def test_on_commit_reports_whether_appended_data_was_moved() -> None:
+async def test_the_commit_callback_reports_whether_an_append_landed_at_another_offset() -> None:
     mounts = Mounts()
     moved_flags: list[bool] = []
 

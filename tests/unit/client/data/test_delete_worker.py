@@ -122,7 +122,7 @@ async def bench() -> AsyncIterator[Bench]:
     await bench.tasks.close()
 
 
-async def test_all_objects_of_a_slice_are_deleted_before_it_is_reported(bench: Bench) -> None:
+async def test_a_slice_is_reported_as_deleted_only_after_all_its_objects_are_deleted(bench: Bench) -> None:
     bench.queue.add(1_234_567, 2 * BLOCK + 5)
     bench.queue.add(42, 7)
     bench.tasks.start(bench.worker.run())
@@ -213,7 +213,7 @@ async def test_an_empty_slice_is_reported_as_deleted_without_a_store_request(ben
     assert bench.store.calls == []
 
 
-async def test_objects_shared_with_another_volume_are_kept_but_reported_as_done(bench: Bench) -> None:
+async def test_deleting_a_slice_keeps_objects_shared_with_another_volume(bench: Bench) -> None:
     borrowed, own = 1 << 48, 2 << 48
     origins = {1: Origin("other", False), 2: Origin("old", True)}
     worker = DeleteWorker(

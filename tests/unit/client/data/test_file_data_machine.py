@@ -451,7 +451,7 @@ def test_random_file_operations_match_the_model(budget: Budget) -> None:
     budget.run_machine(FileMachine, steps=60, examples=8)
 
 
-def test_a_displaced_append_is_readable_once_the_store_has_room() -> None:
+def test_an_append_displaced_by_another_client_is_readable_after_a_full_store_error() -> None:
     machine = FileMachine()
     machine.append_with_o_append([5000], fill=1, rounds=0)
     machine.another_client_appends(5)

@@ -25,7 +25,7 @@ def test_a_write_is_not_copied_if_its_buffer_is_immutable_and_not_oversized() ->
     assert type(extent_of(memoryview(8 * DATA)[: len(DATA)]).blocks[0]) is memoryview
 
 
-def test_uncopied_writes_can_be_packed() -> None:
+def test_zero_copy_writes_can_be_packed() -> None:
     assert Pack([extent_of(memoryview(DATA)), extent_of(memoryview(b"end"))]).blocks == [DATA + b"end"]
 
 

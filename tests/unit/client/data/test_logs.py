@@ -136,7 +136,7 @@ async def test_no_merge_task_outlives_its_mount(case: str) -> None:
 
 
 @pytest.mark.parametrize("line_bytes", [3000, 6000])
-async def test_a_leased_log_is_not_merged_until_its_writer_pauses(line_bytes: int) -> None:
+async def test_extents_of_a_log_file_under_a_lease_are_not_merged_until_the_writer_pauses(line_bytes: int) -> None:
     mount, line = ManualMount(DataSettings("vol")), b"x" * line_bytes
     file = mount.open()
     with mock.patch.object(mount.service, "write_back_bytes", return_value=1 << 20):

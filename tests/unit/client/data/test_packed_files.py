@@ -109,14 +109,16 @@ async def test_one_file_of_a_pack_is_read_by_range(world: World, size: int) -> N
     assert trailer + data < size + 2 * SEGMENT_BYTES
 
 
-async def test_a_reader_of_many_files_gets_the_whole_pack(world: World) -> None:
+async def test_reading_several_files_of_a_pack_fetches_the_whole_pack(world: World) -> None:
     await world.pack(FILES, BLOCK // len(FILES))
     await world.checked_sizes()
     assert [length is None for _, _, length in world.store.gets] == [False] * 2 + [True]
 
 
 @pytest.mark.parametrize(("prefetch", "whole"), [(True, 1 + PACKS_PREFETCHED), (False, 0)])
-async def test_after_one_whole_pack_a_limited_number_of_packs_is_prefetched(world: World, prefetch: bool, whole: int) -> None:
+async def test_reading_a_whole_pack_triggers_a_bounded_prefetch_of_further_packs(
+    world: World, prefetch: bool, whole: int
+) -> None:
     world.path = StoreDataPath(world.store, world.service, replace(SETTINGS, prefetch=prefetch))
     firsts = FILES[::3][: PACKS_PREFETCHED + 2]
     for ino in firsts:
@@ -126,7 +128,7 @@ async def test_after_one_whole_pack_a_limited_number_of_packs_is_prefetched(worl
     assert sum(length is None for _, _, length in world.store.gets) == whole
 
 
-async def test_interleaved_packs_are_each_fetched_whole_at_their_fourth_file(world: World) -> None:
+async def test_interleaved_reads_fetch_a_whole_pack_once_four_of_its_files_are_read(world: World) -> None:
     for files in (FILES[:4], FILES[4:8]):
         await world.pack(files, BLOCK // 4)
     whole_fetches = []

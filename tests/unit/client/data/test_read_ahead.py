@@ -118,7 +118,7 @@ def test_streams_fetch_little_more_than_they_read_and_stay_within_the_buffer(
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [1, 16])
-def test_intermittent_writers_waste_little_read_ahead(count: int) -> None:
+def test_little_read_ahead_is_wasted_when_bursts_of_writes_compete_for_the_buffer(count: int) -> None:
     async def run() -> None:
         mount = Mount()
         size, budget = 4096 * MIB // count, mount.transfers.budget
@@ -147,7 +147,7 @@ def test_open_small_files_do_not_limit_a_streams_read_ahead() -> None:
     simulate(run())
 
 
-def test_a_program_that_stops_early_wastes_little() -> None:
+def test_read_ahead_fetches_little_for_a_program_that_stops_reading_early() -> None:
     async def run() -> None:
         mount = Mount()
         await mount.scan(mount.open(1024 * MIB), 0, MIB, 128 << 10)
@@ -168,7 +168,7 @@ def test_random_reads_fetch_nothing_ahead() -> None:
     simulate(run())
 
 
-def test_idle_streams_give_up_their_share() -> None:
+def test_idle_read_streams_give_up_their_share_of_the_read_ahead_buffer() -> None:
     async def run() -> None:
         mount = Mount()
         await asyncio.gather(*(mount.scan(mount.open(1024 * MIB), 0, 2 * MIB, MIB) for _ in range(100)))

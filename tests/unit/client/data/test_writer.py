@@ -43,7 +43,7 @@ async def test_flushing_a_clean_file_commits_nothing() -> None:
     assert file.close() is None
 
 
-async def test_kill_priv_applies_only_to_the_commit_of_its_write() -> None:
+async def test_the_kill_priv_flag_of_a_write_does_not_carry_over_to_later_commits() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"a"), True)
@@ -208,7 +208,7 @@ async def test_a_full_buffer_of_small_files_is_flushed() -> None:
     assert len(world.service.commits) == len(files)
 
 
-async def test_a_failing_file_does_not_stop_the_others() -> None:
+async def test_failed_uploads_of_one_file_do_not_block_writes_to_other_files() -> None:
     world = World(buffer_bytes=12 * BLOCK)
     bad, good = world.open(INO), world.open(INO + 1)
     world.store.fail_puts = [ObjectDenied("no")] * 6
@@ -302,7 +302,7 @@ async def test_truncated_dirty_data_leaves_no_objects() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_stop_commits_also_stops_a_running_flush() -> None:
+async def test_disabling_a_files_commits_fails_a_flush_in_progress() -> None:
     """Otherwise a dead session's writes would be committed in the next session, over data that others have written since."""
     world = World()
     file = world.open()
@@ -393,7 +393,7 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("large")
-async def test_a_block_moves_to_a_large_buffer_whose_old_data_never_shows() -> None:
+async def test_a_growing_block_never_exposes_stale_bytes_of_its_reused_buffer() -> None:
     world = World()
     file = world.open()
     file.write(0, memoryview(b"a" * 2000), False)

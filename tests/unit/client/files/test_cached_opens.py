@@ -48,7 +48,7 @@ async def cached_open(both: Scene, flags: int = os.O_RDONLY) -> tuple[int, int]:
     return ino, opened.fh
 
 
-async def test_a_mount_needs_its_lease_unless_it_has_a_kernel_and_nothing_open_or_leased(both: Scene) -> None:
+async def test_a_fuse_mount_needs_no_shared_lease_while_nothing_is_open_or_leased(both: Scene) -> None:
     fs, needs_lease = both.one.fs, both.one.meta.events.needs_lease
     assert any(needs_lease.ask())
     fs.attach_kernel(mock.Mock(**{"settled.return_value": None}))
@@ -230,7 +230,7 @@ def test_presumed_opens_can_end_in_any_order_and_are_reset_by_an_attach() -> Non
     assert (freed, files.held(7), files.may_be_open(1, 7)) == ([7], False, False)
 
 
-async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_rename(both: Scene) -> None:
+async def test_a_file_replaced_by_a_racing_rename_is_not_opened_from_the_cache(both: Scene) -> None:
     """Another mount has changed one of the names meanwhile. An open that had looked up the old file may still arrive."""
     await both.two.write("g", NEW)
     ino, change = await both.one.ino("f"), Namespace._change

@@ -71,7 +71,7 @@ async def test_a_remote_create_does_not_invalidate_the_rest_of_a_cached_director
     assert both.one.meta.session.last_id == last_id
 
 
-async def test_the_kernel_learns_of_contention_without_a_watch_on_the_changed_name(both: Scene) -> None:
+async def test_the_kernel_driver_learns_of_a_remote_change_to_an_unwatched_name(both: Scene) -> None:
     """Otherwise the kernel keeps caching the directory's names, and invalidating any of them may close its gate."""
     await both.one.mkdir("own")
     both.one.meta.router.held.return_all()
@@ -142,7 +142,9 @@ async def test_the_end_of_a_watch_repeats_no_invalidation(both: Scene, attribute
 
 @pytest.mark.parametrize("attribute", ["size", "mode"])
 @pytest.mark.parametrize("meanwhile", ["nothing", "getattr", "close"])
-async def test_an_unannounced_change_is_invalidated_once(both: Scene, attribute: str, meanwhile: str) -> None:
+async def test_a_change_missed_after_a_watch_ended_causes_exactly_one_invalidation(
+    both: Scene, attribute: str, meanwhile: str
+) -> None:
     ino, opened = await open_file(both.one, "f0")
     await change(both.two, "size")
     await read(both.one.fs, ino, opened.fh)

@@ -119,7 +119,7 @@ async def test_a_reply_overtaken_by_an_invalidation_is_not_cached(fs: FileSystem
     assert (await answer(fs.attributes.getattr(ino, None))).fields.mode & 0o777 == 0o640
 
 
-async def test_an_older_answer_does_not_replace_a_newer_one(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_delayed_reply_does_not_overwrite_newer_cached_attributes(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"a"])
     ino = meta.path(b"a").ino
     meta.holding = True

@@ -56,7 +56,7 @@ async def test_buffered_writes_are_committed_before_a_file_becomes_immutable(fs:
     assert await answer(fs.io.read(ino, fh, 0, 100)) == [b"before"]
 
 
-async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_an_immutable_flag_set_by_another_mount_makes_the_next_write_fail(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create_file(fs)
     fs.io.write(ino, fh, 0, memoryview(b"x"), False)
     await answer(fs.locks.flush(ino, fh, 0))

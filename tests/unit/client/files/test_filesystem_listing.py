@@ -82,7 +82,7 @@ async def test_a_listing_skips_no_entry_while_listed_entries_are_removed(
 
 @pytest.mark.full
 @pytest.mark.parametrize("huge", [True, False])
-async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: LocalMeta, huge: bool) -> None:
+async def test_a_listing_returns_each_unchanged_entry_once_despite_concurrent_changes(meta: LocalMeta, huge: bool) -> None:
     fs = mount(meta, huge_directory=100 if huge else 10**6, page_entries=60)
     permanent = [b"stay%d" % n for n in range(500)]
     temporary = [b"go%d" % n for n in range(500)]
@@ -201,7 +201,7 @@ async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fet
     assert names(await fetching)[:3] == expected[50:53]
 
 
-async def test_a_page_overtaken_by_many_local_changes_is_not_treated_as_empty(
+async def test_a_listing_page_keeps_its_entries_despite_many_concurrent_local_changes(
     fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staleness, "MARKS_MAX", 3)

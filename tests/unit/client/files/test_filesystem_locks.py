@@ -150,7 +150,7 @@ async def test_acquiring_a_lock_makes_earlier_remote_writes_visible(mount: Mount
     assert mount.kernel.inodes == [], "nothing has changed since"
 
 
-async def test_a_lock_waiter_sees_remote_writes_after_the_grant(mount: Mount) -> None:
+async def test_a_lock_waiter_sees_remote_writes_once_it_gets_the_lock(mount: Mount) -> None:
     fh = await mount.open()
     task = await mount.start_waiter(fh)
     mount.meta.foreign_write(mount.ino, b"theirs", notify=False)
@@ -206,7 +206,7 @@ async def test_an_interrupted_lock_request_is_cancelled(mount: Mount) -> None:
     assert mount.fs.locks.flush(mount.ino, fh, 7) is None, "nothing is held"
 
 
-async def test_an_interrupt_after_the_grant_keeps_the_lock(mount: Mount) -> None:
+async def test_a_lock_request_interrupted_after_it_was_granted_keeps_the_lock(mount: Mount) -> None:
     fh = await mount.open()
     task = await mount.start_waiter(fh)
     mount.set_remote_lock(F_UNLCK, notify=False)

@@ -42,7 +42,7 @@ async def test_trashed_inodes_are_dropped_from_the_caches() -> None:
     assert not fs.cache.attrs.drop_children(directory)
 
 
-async def test_unlink_rename_and_rmdir_cost_one_change_each(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_unlink_rename_and_rmdir_each_send_only_one_request(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     sub = (await fs.names.mkdir(top, b"sub", 0o755, 0, USER)).ino
     ino = await make(fs, top, b"a")

@@ -98,7 +98,7 @@ async def test_the_event_loop_transfers_no_large_block_and_does_no_disk_io(
     assert max(*on_loop["_try_send"], *map(len, on_loop["_try_recv"])) < 2000
 
 
-async def test_an_owner_whose_disk_hangs_still_answers(
+async def test_a_cache_group_member_answers_pings_while_its_disk_hangs(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
 ) -> None:
     owner, reader = await scene.group(1, 0)
@@ -318,7 +318,9 @@ async def test_a_cancelled_read_leaks_no_connection_or_memory(scene: Scene, monk
     assert not reader.memory.used
 
 
-async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cache_group_member_shares_memory_and_bandwidth_limits_with_its_client(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     owner, reader = await scene.group(1, 0)
     settings, paced = DataSettings("vol", BLOCK), []
     store = SimpleNamespace(get=None)

@@ -100,7 +100,7 @@ async def test_a_corrupt_object_in_the_store_is_not_cached_or_blamed_on_a_member
     assert (scene.files(ref), reader.peers.avoided) == ([], {})
 
 
-async def test_a_full_member_serves_whole_blocks_but_fetches_none_for_small_reads(
+async def test_a_member_with_a_full_cache_fetches_blocks_only_for_whole_block_reads(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
@@ -235,7 +235,7 @@ async def test_a_closed_idle_connection_is_replaced_without_failing_the_read(sce
     assert channels[0] is channels[1] is not channels[2]
 
 
-async def test_the_owner_serves_when_a_relay_fails_or_sends_wrong_data(scene: Scene) -> None:
+async def test_a_block_is_read_from_its_owner_if_the_relay_fails_or_sends_wrong_data(scene: Scene) -> None:
     owner, relay, reader = await scene.group(1, 0, 0)
 
     async def refer_to_relay(channel: MemberChannel, request: BlockRequest) -> bool:
@@ -402,7 +402,9 @@ async def test_evicted_unauthenticated_connections_leak_no_descriptor(scene: Sce
         channel.close()
 
 
-async def test_random_requests_from_a_member_do_not_break_the_owner(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cache_group_member_survives_random_requests_from_a_peer(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
     owner, member = await scene.group(1, 0)
     good, rng = scene.stored(), random.Random(0)
     entry = member.membership.members[owner.membership.key]

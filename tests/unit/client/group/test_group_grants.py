@@ -40,7 +40,7 @@ async def shared_block(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockR
 
 @pytest.mark.full
 @pytest.mark.parametrize("access", ["direct", "presigned"])
-async def test_an_owner_serves_only_blocks_that_the_grant_allows(
+async def test_a_cache_group_member_serves_only_blocks_that_the_grant_allows(
     home: Path, access: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in CREDENTIALS.items():
@@ -78,7 +78,7 @@ async def test_an_owner_serves_only_blocks_that_the_grant_allows(
             assert not member.peers.avoided
 
 
-async def test_an_owner_serves_a_snapshot_block_only_if_the_snapshot_is_in_the_grant(home: Path) -> None:
+async def test_a_cache_member_serves_a_snapshot_block_only_if_the_grant_covers_the_snapshot(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         admin = await scene.served.peer()
         team = await mkdir(admin, b"team")
@@ -98,7 +98,7 @@ async def test_an_owner_serves_a_snapshot_block_only_if_the_snapshot_is_in_the_g
 
 
 @pytest.mark.full
-async def test_tenants_do_not_share_a_group(home: Path) -> None:
+async def test_tenants_do_not_share_a_cache_group(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         await scene.site.grant("reader", mode=Mode.READ_ONLY)
         await scene.site.grant("writer")

@@ -44,7 +44,7 @@ class Leader:
 
 
 @pytest.mark.full
-async def test_members_get_incremental_updates_and_none_after_a_failover() -> None:
+async def test_cache_group_members_are_sent_only_membership_changes_even_after_a_failover() -> None:
     leader = Leader()
     streams = [leader.join(number) for number in range(1000)]
     await leader.announce()

@@ -23,7 +23,7 @@ class Reader:
 
 
 @pytest.mark.parametrize(("store_s", "wait_s"), [(0.05, 2), (1, 2), (3, 6), (30, 16)])
-def test_a_read_waits_one_timeout_unless_the_store_is_slow_for_this_process_too(store_s: float, wait_s: float) -> None:
+def test_the_peer_timeout_is_extended_only_while_the_readers_own_fetches_are_slow(store_s: float, wait_s: float) -> None:
     reader = Reader()
     assert reader.peer_timeout.due_s(0) == 2
     reader.fetch(store_s)
@@ -40,7 +40,7 @@ def test_the_peer_timeout_grows_while_a_slow_store_fetch_is_in_progress() -> Non
             assert reader.peer_timeout.due_s(0) == 2 * reader.now_s
 
 
-def test_a_late_owner_is_blamed_only_if_the_store_is_faster() -> None:
+def test_a_slow_cache_member_is_blamed_only_if_the_store_is_faster() -> None:
     reader = Reader()
     reader.peer_timeout.suspect(REF, OWNER, 2)
     reader.fetch(1.9)

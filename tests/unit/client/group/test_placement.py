@@ -62,13 +62,13 @@ async def test_the_limit_on_lingering_blocks_does_not_evict_a_running_transfer()
     assert [lingering.get(ref) for ref in refs] == [0, None, 2, 3]
 
 
-def test_a_member_has_the_same_seed_after_a_restart(tmp_path: Path) -> None:
+def test_a_cache_group_member_keeps_its_placement_seed_across_restarts(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     assert seed_of(tmp_path, "/a") == seed_of(tmp_path, "/a")
     assert len({seed_of(tmp_path, "/a"), seed_of(tmp_path, "/b"), seed_of(tmp_path / "other", "/a")}) == 3
 
 
-def test_the_seed_is_not_written_through_a_symbolic_link(tmp_path: Path) -> None:
+def test_the_cache_group_seed_is_not_written_through_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "group-seed").symlink_to(tmp_path / "nologin")
     seed_of(tmp_path, "/a")
     assert not (tmp_path / "nologin").exists()

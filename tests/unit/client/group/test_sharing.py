@@ -51,7 +51,7 @@ async def test_a_group_fetches_and_caches_each_block_only_once(scene: Scene) -> 
 @pytest.mark.parametrize(
     "encoding", [(), (Compression.ZSTD,), (Compression.LZ4, KEY)], ids=["plain", "compressed", "encrypted"]
 )
-async def test_an_owner_without_a_key_serves_ranges_of_any_object(scene: Scene, encoding: tuple[Any, ...]) -> None:
+async def test_a_cache_member_serves_ranges_of_any_block_without_the_data_key(scene: Scene, encoding: tuple[Any, ...]) -> None:
     owner, reader = await scene.group(1, 0)
     if KEY in encoding:
         reader.codec.data_key = lambda _: KEY
@@ -137,7 +137,7 @@ async def test_written_blocks_reach_their_owners_before_the_writer_exits(scene: 
     assert owner.fetched_bytes == 0
 
 
-async def test_a_writer_does_not_wait_long_for_a_stuck_owner(scene: Scene) -> None:
+async def test_a_writer_does_not_wait_long_for_a_stuck_cache_group_member(scene: Scene) -> None:
     writer, owner = await scene.group(0, 1)
     requests = intercept(owner, forever)
     writer.settings = replace(writer.settings, silence_s=0.05, deadline_s=0.05)  # its connections keep the long timeouts
@@ -164,7 +164,7 @@ async def test_any_member_can_warm_check_and_evict_a_block(scene: Scene) -> None
 
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["owner", "other"])
-async def test_only_an_explicit_warm_up_evicts_the_working_set_of_an_owner(scene: Scene, asker: int) -> None:
+async def test_only_an_explicit_warm_up_evicts_the_working_set_of_a_cache_group_member(scene: Scene, asker: int) -> None:
     member = (await scene.group(1, 0, cache_bytes=5 * BLOCK // 2))[asker]
     loader = GroupLoader(member, 0, DataSettings("vol", BLOCK), LoopClock())
     older, newer, prefetched = refs = [scene.stored() for _ in range(3)]
@@ -185,7 +185,7 @@ async def test_only_an_explicit_warm_up_evicts_the_working_set_of_an_owner(scene
     assert [bool(scene.files(ref)) for ref in refs] == [True, False, True]
 
 
-async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cache_peer_is_not_avoided_because_the_store_is_slow(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     assert await scene.reads(reader, scene.stored())
     never, sent, send = asyncio.get_running_loop().create_future(), [], MemberChannel.send
@@ -202,7 +202,7 @@ async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monke
     assert not reader.peers.avoided
 
 
-async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene) -> None:
+async def test_a_reader_waits_longer_for_a_cache_peer_while_its_own_store_fetch_is_slow(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     ref, peer_timeout = scene.stored(), reader.peers.peer_timeout
     assert await scene.reads(reader, ref)  # the connection is open from now on

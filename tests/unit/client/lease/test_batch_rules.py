@@ -28,7 +28,7 @@ def change(**fields: Any) -> tuple[pb.Request, str, bytes]:
     return pb.Request(setattr=pb.SetAttr(ino=1, **fields)), "setattr", ATTR
 
 
-def test_a_batch_takes_only_what_its_request_can_express() -> None:
+def test_a_batch_refuses_changes_that_a_batch_request_cannot_encode() -> None:
     open_batch = batch.Batch(1, 0.0)
     assert open_batch.take(*create(1))
     for unsupported in (
@@ -69,7 +69,7 @@ def test_a_batch_with_too_much_spilled_data_is_sent_as_single_changes(monkeypatc
     assert open_batch.request() is None
 
 
-async def test_creates_wait_for_a_commit_sent_separately_from_its_create() -> None:
+async def test_new_creates_wait_for_a_commit_that_missed_the_batch_of_its_create() -> None:
     journal_batcher = batcher.Batcher(mock.Mock(), reached := mock.Mock(), mock.Mock())
     journal_batcher.add(*create(1), 1, True)
     journal_batcher.seal()
@@ -83,7 +83,7 @@ async def test_no_batch_begins_during_a_replay() -> None:
     assert batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock()).add(*create(1), 1, False) is None
 
 
-async def test_the_last_close_seals_an_old_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_overdue_batch_is_sealed_when_its_last_open_file_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "GROW_S", 0)
     journal_batcher = batcher.Batcher(mock.Mock(), mock.Mock(), mock.Mock())
     assert journal_batcher.add(*create(1), 1, True) is not None

@@ -32,7 +32,7 @@ async def both(tmp_path: Path) -> AsyncIterator[Scene]:
         yield mounts
 
 
-async def test_closed_files_arrive_after_the_session_has_expired(both: Scene) -> None:
+async def test_closed_files_are_written_back_even_after_the_session_has_expired(both: Scene) -> None:
     session = both.one.meta.session_id
     async with both.away():
         await both.one.write("d/tmp", DATA)

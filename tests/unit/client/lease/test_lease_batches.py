@@ -179,7 +179,9 @@ async def test_creates_resume_after_a_waiting_change_is_refused(both: Scene, sen
     assert sent == [1, 1]
 
 
-async def test_a_thread_waits_for_its_own_open_file_only_once(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_thread_waits_only_once_for_the_batch_that_holds_its_own_open_file(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(batcher, "AGE_MAX_S", 3600)
     for name, wait_s in (("a", 0.001), ("b", 3600)):
         monkeypatch.setattr(batcher, "WRITE_BACK_S", wait_s)
@@ -275,7 +277,7 @@ async def test_the_service_registers_an_open_file_created_in_a_batch(both: Scene
     await until(lambda: not leader.tables.open_files.held(ino))
 
 
-async def test_a_new_file_is_open_until_its_last_hold_ends(both: Scene) -> None:
+async def test_a_new_file_stays_open_until_its_last_reference_is_released(both: Scene) -> None:
     fs, (ino, fh) = both.one.fs, await create_and_write(both, "f", b"")
     both.one.meta.hold(ino)  # as a repeated lookup does
     both.one.meta.release(ino)

@@ -18,7 +18,7 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
 
 
-async def test_a_create_waits_for_a_claim_without_blocking_other_files_then_gets_eexist(tmp_path: Path) -> None:
+async def test_a_create_that_waits_for_an_absent_leaseholder_does_not_block_other_files(tmp_path: Path) -> None:
     async with scene(tmp_path) as both:
         await both.two.write("file", b"data")
         await both.one.mkdir("d")

@@ -190,7 +190,7 @@ async def test_a_new_leader_detects_a_remote_append_that_preceded_a_late_append(
 
 @pytest.mark.full
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND])
-async def test_a_file_created_and_written_late_can_be_unlinked_after_a_failover(
+async def test_a_file_created_by_late_changes_can_be_unlinked_after_a_failover(
     both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = both.one.meta.router.journal
@@ -428,7 +428,7 @@ async def test_changes_that_rely_on_a_refused_chmod_are_not_applied(
         assert await set_aside(both) == {place: MINE}
 
 
-async def test_a_chmod_that_narrows_access_is_applied_after_a_refused_one(both: Scene) -> None:
+async def test_a_late_chmod_that_narrows_access_is_applied_even_if_an_earlier_one_is_refused(both: Scene) -> None:
     async with both.away():
         await chmod(both.one, "d/f", 0o600)
         await chmod(both.one, "d", 0o750)
@@ -475,7 +475,9 @@ async def test_failing_an_already_cancelled_request_does_not_raise(both: Scene, 
         assert sender.send(pb.Request(setattr={"ino": 2}), change=True, answer=cancelled).cancelled()
 
 
-async def test_set_aside_fetches_unknown_paths_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_setting_a_file_aside_fetches_its_path_from_the_service_if_unknown(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A mount does not know the paths after a takeover."""
     monkeypatch.setattr(both.one.aside_files, "names", dict)
     both.one.meta.router.state.names.clear()
@@ -552,7 +554,7 @@ async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(bot
     assert await both.two.read("e/copy") == OLD
 
 
-async def test_a_large_copy_shares_its_data_and_returns_when_the_service_has_it(both: Scene) -> None:
+async def test_a_large_copy_shares_the_source_slices_and_is_committed_before_it_returns(both: Scene) -> None:
     await both.one.write("d/large", OLD * 200)
     await copy(both.one, "d/large", "e/copy")
     state, root = both.harness.server.store, both.one.fs.root
@@ -625,7 +627,7 @@ async def test_a_mount_that_missed_a_store_move_sets_aside_its_data_in_the_old_s
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
 
 
-async def test_a_mount_that_wakes_as_a_store_move_ends_sets_aside_its_data_in_the_old_store(
+async def test_data_written_to_the_old_store_is_set_aside_if_a_mount_wakes_as_the_move_ends(
     both: Scene, tmp_path: Path
 ) -> None:
     async def change(**changes: object) -> Any:
@@ -679,7 +681,7 @@ async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_j
     assert await both.one.read("d/f") == await both.two.read("d/f") == THEIRS
 
 
-async def test_a_draft_supports_overwrite_shift_and_resize() -> None:
+async def test_the_draft_of_a_conflicting_file_can_be_overwritten_shifted_and_resized() -> None:
     async def read(off: int, length: int) -> bytes:
         return b"abcdefghij"[off : off + length]
 

@@ -100,7 +100,9 @@ def full_state(state: LocalState) -> object:
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=10)
-def test_an_open_run_gives_the_same_results_as_single_step_runs(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_of_many_steps_gives_the_same_results_as_single_step_runs(
+    budget: Budget, monkeypatch: pytest.MonkeyPatch
+) -> None:
     prepared, prepare = Counter[int](), inode_creation.prepare
     monkeypatch.setattr(inode_creation, "prepare", lambda txn, *rest: prepared.update([id(txn)]) or prepare(txn, *rest))
     saved = []

@@ -143,7 +143,7 @@ async def test_quota_that_a_trash_restore_could_need_is_not_reserved_for_a_lease
     assert not await both.one.holds("d/f")
 
 
-async def test_owner_reservations_are_released_with_the_last_lease(both: Scene) -> None:
+async def test_user_quota_reservations_are_released_with_the_last_lease(both: Scene) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     await allocate_in_journal(both)
     await both.two.read("held/first")

@@ -187,7 +187,7 @@ async def test_writers_block_when_too_much_data_awaits_upload(both: Scene) -> No
 
 
 @pytest.mark.full
-async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) -> None:
+async def test_memory_for_packing_small_files_is_bounded_by_the_buffer_size(tmp_path: Path) -> None:
     buffer_bytes, files = 16 << 20, {f"d/{n}": DATA[n:] * 20 for n in range(50)}
     async with scene(tmp_path, buffer_bytes=buffer_bytes) as both:
         router, unstored = both.one.meta.router, []

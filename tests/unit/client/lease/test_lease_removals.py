@@ -72,7 +72,7 @@ async def test_only_the_first_directory_of_a_tree_is_removed_without_a_lease(
 
 
 @pytest.mark.full
-async def test_scattered_removals_soon_stop_requesting_leases(both: Scene, sent: Counter[str]) -> None:
+async def test_a_mount_soon_stops_requesting_leases_for_scattered_removals(both: Scene, sent: Counter[str]) -> None:
     await write_tree(both, 12, 2)
     await remove_directory(both.one, "tree/0")
     for directory in range(1, 12):

@@ -80,7 +80,7 @@ async def test_a_directory_with_subdirectories_has_no_rotation(both: Scene) -> N
 
 @pytest.mark.full
 @pytest.mark.parametrize(("is_contended", "caches_names"), [(True, False), (True, True), (False, False)])
-async def test_a_mount_rotates_only_in_a_contended_directory_without_cached_names(
+async def test_a_mount_joins_a_lease_rotation_only_under_contention_and_without_cached_names(
     both: Scene, is_contended: bool, caches_names: bool
 ) -> None:
     ino, mount_rotation = await both.one.ino("d"), both.one.meta.router.held.rotation
@@ -92,7 +92,9 @@ async def test_a_mount_rotates_only_in_a_contended_directory_without_cached_name
     assert bool(mount_rotation.directory) == (is_contended and not caches_names)
 
 
-async def test_a_mount_that_closes_during_its_quantum_leaves_the_rotation(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_mount_that_closes_during_its_turn_leaves_the_lease_rotation(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rotation, "_IDLE_S", 600)
     ino, mount_rotation = await both.one.ino("d"), both.one.meta.router.held.rotation
     join(both.one, ino)
@@ -104,7 +106,7 @@ async def test_a_mount_that_closes_during_its_quantum_leaves_the_rotation(both: 
 
 
 @pytest.mark.parametrize("ending", ["leave", "give up", "reconnect"])
-async def test_a_create_that_waits_for_a_quantum_blocks_no_other_request(both: Scene, ending: str) -> None:
+async def test_a_create_that_waits_for_its_turn_in_a_lease_rotation_blocks_no_other_request(both: Scene, ending: str) -> None:
     """Such a create must not count as an open in flight.
 
     Releases wait for the opens in flight, and after a second, all requests behind the next open wait for the releases.

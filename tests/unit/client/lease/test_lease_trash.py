@@ -128,7 +128,7 @@ async def test_another_mount_sees_removals_from_a_leased_trash_directory(both):
     assert await remove_until_leased(both.one) == await list_paths(both.two)
 
 
-async def test_an_eviction_from_the_trash_ends_the_lease(both):
+async def test_an_eviction_from_the_trash_ends_the_lease_on_the_trash_directory(both):
     await fill_trash(both, 1)
     path = (await remove_until_leased(both.one))[0]
     await writes(both).call(ops.Sweep(both.one.meta.attachment.volume_id, 9, (), 1 << 62, victims=(await both.one.ino(path),)))

@@ -401,7 +401,7 @@ async def test_a_leaseholder_leaves_changes_near_the_depth_limit_to_the_service(
     assert await both.two.find(paths[-2])
 
 
-async def test_a_command_gets_an_inode_number_only_when_the_servers_know_it(both: Scene) -> None:
+async def test_a_mount_reveals_an_inode_number_to_commands_only_after_write_back(both: Scene) -> None:
     """`keelfs compact` and `keelfs file clone` use the number in a session of their own."""
     await both.one.mkdir("new")
     await both.one.sync()

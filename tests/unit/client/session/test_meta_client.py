@@ -196,7 +196,9 @@ async def test_heartbeats_are_sent_only_when_idle_and_carry_the_acked_seq(servic
     await client.close()
 
 
-async def test_a_lone_release_is_sent_after_a_short_wait(service: FakeMeta, client: MetaClient, clock: ManualClock) -> None:
+async def test_a_file_release_is_sent_after_a_short_delay_if_no_request_follows(
+    service: FakeMeta, client: MetaClient, clock: ManualClock
+) -> None:
     client.hold(7)
     client.hold(8)
     client.release(7)
@@ -290,7 +292,7 @@ async def test_unanswered_changes_are_resent_in_order_with_their_seq_after_a_rec
     assert (client.session_id, client.connector.reconnects) == (1, 1)
 
 
-async def test_reset_comes_before_the_first_answer_of_the_new_stream(service: FakeMeta, client: MetaClient) -> None:
+async def test_the_reset_event_fires_before_the_first_reply_on_a_new_stream(service: FakeMeta, client: MetaClient) -> None:
     events: list[str] = []
     client.events.reset.subscribe(events.append)
     service.answer = silent

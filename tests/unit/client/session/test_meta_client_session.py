@@ -133,7 +133,7 @@ async def test_a_cancelled_read_is_dropped_and_a_cancelled_change_is_not() -> No
     assert session.acked_seq == 1
 
 
-async def test_requests_and_bytes_in_flight_are_bounded_first_in_first_out() -> None:
+async def test_requests_are_sent_in_order_within_the_in_flight_count_and_byte_limits() -> None:
     session = Session(FrameLimits(in_flight_requests=3, frame_requests=2))
     for _ in range(5):
         session.submit(mkdir(), change=True)
@@ -151,7 +151,7 @@ async def test_requests_and_bytes_in_flight_are_bounded_first_in_first_out() -> 
     assert ids_sent(session) == [3]
 
 
-async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
+async def test_an_oversized_request_is_refused_and_consumes_no_sequence_number() -> None:
     session = Session(FrameLimits(request_bytes=100))
     with pytest.raises(FsError, match="E2BIG"):
         await session.submit(mkdir(b"x" * 200), change=True)
@@ -163,7 +163,7 @@ async def test_a_request_larger_than_a_frame_is_refused_without_a_seq() -> None:
     assert [r.seq for r in requests_of(frame)] == [1]
 
 
-async def test_successful_opens_add_holds_and_releases_join_the_next_frame() -> None:
+async def test_a_session_tracks_open_files_and_sends_releases_with_the_next_frame() -> None:
     session = Session(FrameLimits())
     session.submit(create(), change=True)
     session.submit(pb.Request(open=pb.Open(ino=8)), change=False)
@@ -215,7 +215,7 @@ async def test_a_release_is_not_sent_while_an_open_is_in_flight() -> None:
     assert session.held() == {7: 1}
 
 
-async def test_forced_releases_delay_new_opens_until_no_open_is_in_flight() -> None:
+async def test_a_forced_release_holds_back_new_opens_until_earlier_opens_are_answered() -> None:
     session = Session(FrameLimits())
     session.hold(9)
     session.submit(create(), change=True)

@@ -27,7 +27,7 @@ def shares(sessions: int, *, is_snapshot: bool = False) -> list[int]:
     return [round(firsts[node] / 100) for node in NODES[:4]]
 
 
-def test_the_rate_of_moves_between_nodes_does_not_grow_with_the_session_count() -> None:
+def test_the_rate_at_which_sessions_switch_nodes_is_capped_in_a_crowd() -> None:
     assert [count / placed(1, count).slowdown for count in (FEW, CROWD, 10 * CROWD)] == [FEW, CROWD, CROWD]
 
 
@@ -38,7 +38,7 @@ def test_mounts_move_away_from_the_leader_as_their_number_grows() -> None:
     assert shares(CROWD + 1) == shares(CROWD + 1, is_snapshot=True) == [0, 4, 4, 4]
 
 
-def test_a_new_node_takes_its_share_and_no_other_mount_moves() -> None:
+def test_adding_a_node_moves_only_its_share_of_the_mounts() -> None:
     moves = [placed(session, 9999, 5).better(placed(session, 9999).ranked()[0], is_proxied=True) for session in range(1, 401)]
     assert {tuple(targets) for targets in moves} == {(), (NODES[4],)}
     assert 70 < sum(map(len, moves)) < 130
@@ -54,7 +54,7 @@ def test_nearer_nodes_rank_first_and_unreached_nodes_are_left_out() -> None:
     assert firsts == {NODES[1], NODES[2]}
 
 
-def test_a_node_is_far_only_after_three_slow_round_trips() -> None:
+def test_a_node_is_ranked_as_distant_only_after_three_slow_round_trips() -> None:
     placement, (near, noisy, far) = placed(1, 500, count=3), NODES[:3]
     placement.round_trips_s = {}
     for times_s in ({near: 0.0002, noisy: 0.03, far: 0.03}, {noisy: 0.0002, far: 0.03}, {far: 0.03}, {}):
@@ -71,7 +71,7 @@ def test_a_new_client_first_tries_the_node_that_it_will_prefer() -> None:
         assert placement.dial_order(NODES) == Placement(LEADER, seed=placement.seed).dial_order(NODES) == NODES
 
 
-def test_the_leader_is_recognized_under_another_name() -> None:
+def test_a_client_recognizes_the_leader_under_an_alias_address() -> None:
     assert placed(1, 500, wish="n0").better(Address("alias"), is_proxied=False) == []
 
 

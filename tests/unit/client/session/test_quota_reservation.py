@@ -74,7 +74,7 @@ async def test_a_write_is_short_where_the_quota_ends_and_the_next_is_refused() -
     assert mounted.meta.path(b"f").size == 10 * UNIT
 
 
-async def test_a_write_may_fill_up_an_already_charged_unit() -> None:
+async def test_a_write_at_the_quota_limit_may_use_space_that_is_already_charged() -> None:
     mounted = Mounted(UNIT)
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 100) == 100
@@ -93,7 +93,7 @@ async def test_a_directory_without_a_limit_needs_one_reservation_request() -> No
     assert mounted.meta.counts["reserve_quota"] == 1
 
 
-async def test_files_of_a_directory_share_their_reservation() -> None:
+async def test_files_in_one_directory_share_a_quota_reservation() -> None:
     mounted = Mounted(64 << 20)
     for at in range(20):
         file = await mounted.open(b"%d" % at)

@@ -79,7 +79,7 @@ async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.full
 @pytest.mark.parametrize(("site", "leases"), [("direct", True), ("presigned", False)], indirect=["site"])
-async def test_a_running_client_of_a_subdirectory_follows_the_policy_above_it(site: Site, leases: bool) -> None:
+async def test_a_subdirectory_client_obeys_a_new_policy_on_an_ancestor_directory(site: Site, leases: bool) -> None:
     volume = await site.client("/a/b", leases=leases)
     await site.policy(b"a", f"write={COLD}")
     await volume.makedirs("new/deep")

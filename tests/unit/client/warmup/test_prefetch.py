@@ -247,7 +247,7 @@ async def test_scattered_reads_of_a_model_load_all_of_it_once(world: World) -> N
     [(bytes(len(MODEL)), SCATTERED, 100), (MODEL, SCATTERED[:2], 100), (MODEL, SCATTERED, 12)],
     ids=["no model", "two blocks", "too large"],
 )
-async def test_model_prefetch_skips_non_models_few_reads_and_oversized_files(
+async def test_model_prefetch_skips_other_file_types_barely_read_files_and_huge_files(
     world: World, contents: bytes, offsets: tuple[int, ...], limit: int
 ) -> None:
     await world.write({INO: contents})
@@ -292,7 +292,7 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
 
 
 @pytest.mark.parametrize(("reads", "is_shared", "loads"), [(200, False, False), (300, False, True), (50, True, True)])
-async def test_shuffled_reads_start_a_prefetch_after_many_misses_or_sooner_in_a_group(
+async def test_shuffled_reads_start_a_prefetch_after_fewer_misses_in_a_cache_group(
     reads: int, is_shared: bool, loads: bool
 ) -> None:
     blocks = mock.Mock(known=mock.Mock(return_value=[]), fetch_maps=mock.AsyncMock())
@@ -309,7 +309,7 @@ async def test_shuffled_reads_start_a_prefetch_after_many_misses_or_sooner_in_a_
     [(range(0, 2000, 40), 1, True), (range(1500), 500, True), (random.Random(0).sample(range(20_000), 500), 1, False)],
     ids=["one miss for each pack", "bursts", "shuffled"],
 )
-async def test_only_in_order_reads_soon_start_a_prefetch_in_a_large_directory(
+async def test_a_large_directory_is_prefetched_early_only_if_its_files_are_read_in_order(
     missed: Sequence[int], burst_size: int, loads: bool
 ) -> None:
     blocks = mock.Mock(known=lambda _: [], fetch_maps=mock.AsyncMock())
@@ -341,7 +341,7 @@ def _misses(samples: DirectorySamples, order: list[int], *, any_order: bool) -> 
 
 
 @pytest.mark.full
-def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
+def test_prefetch_for_a_random_reader_misses_few_files_and_loads_none_twice() -> None:
     misses, loaded = _misses(_samples(50_000), random.Random(0).sample(range(50_000), 50_000), any_order=True)
     assert misses < 1000
     assert len(loaded) == len(set(loaded))

@@ -24,7 +24,7 @@ def test_the_core_and_the_cloud_clients_agree_on_storage_classes() -> None:
         assert max(storage_class.minimum_bytes for storage_class in store_classes.known.values()) <= CLASS_BYTES_MIN
 
 
-def test_a_price_replaces_the_built_in_one_or_declares_a_class() -> None:
+def test_a_configured_price_overrides_the_default_or_declares_a_new_storage_class() -> None:
     store_classes = classes("s3://bucket?storage_class=STANDARD_IA", STANDARD_IA=8, DISKS=1)
     assert store_classes.named("").monthly_cost(1) == 1 / 1024  # as for 128 KiB
     assert not store_classes.objection("DISKS", for_new_data=True)

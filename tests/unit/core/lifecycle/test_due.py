@@ -46,7 +46,7 @@ def test_old_files_are_due_but_not_directories_or_files_under_a_nearer_policy(wo
         ("group=7", "b"),
     ],
 )
-def test_conditions_narrow_a_rule(world: AgingWorld, condition: str, expected: str) -> None:
+def test_a_policy_rule_applies_only_to_files_that_meet_its_conditions(world: AgingWorld, condition: str, expected: str) -> None:
     world.make("a.tmp", size=1024)
     world.make("b", uid=7, size=1025)
     world.wait(31)
@@ -101,7 +101,7 @@ def test_the_newest_checkpoints_outlast_a_purge_with_all_their_shards(world: Agi
     assert list(world.due(f"{PURGE}; {LAST_TWO}")) == ["run/log", *oldest]
 
 
-def test_empty_checkpoints_and_those_of_other_users_do_not_count_toward_keep(world: AgingWorld) -> None:
+def test_a_keep_rule_does_not_count_empty_checkpoints_or_those_of_other_users(world: AgingWorld) -> None:
     world.make("c-1", "c-2")
     world.make("c-3", "c-4", uid=7)
     world.make("c-5/", "c-6/", "c-6/f", "c-7", size=0)
@@ -135,7 +135,7 @@ def test_a_checkpoint_that_is_renamed_into_place_is_the_newest(world: AgingWorld
     assert list(world.due("remove name=c-* keep=1 unmodified=0s")) == ["c-2", "c-1"]
 
 
-def test_the_last_checkpoint_stays_if_the_clock_was_behind(world: AgingWorld) -> None:
+def test_a_policy_keeps_the_latest_checkpoint_even_if_the_clock_was_behind(world: AgingWorld) -> None:
     world.make("c-1", "c-2", "c-3")
     world.ahead_ns = -DAY_NS
     world.make("c-0")

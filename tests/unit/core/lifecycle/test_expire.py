@@ -74,7 +74,7 @@ def test_an_expired_file_goes_to_the_trash_and_stays_in_snapshots(world: Scratch
     assert reads.at_path(WithSnapshots(world.txn), world.root, b".snapshots/v/s/d/f").size == 1
 
 
-def test_hard_links_under_a_policy_expire_in_one_pass_and_others_stay(world: Scratch) -> None:
+def test_one_pass_expires_all_hard_links_inside_a_policy_and_none_outside(world: Scratch) -> None:
     for path in ("s/g", "home/h"):
         world.inode_of(e.Link(world.resolve("s/d/f"), *world.place(path), ROOT))
     world.wait(31)

@@ -62,7 +62,7 @@ class Scene(AgingWorld):
         return [key for prefix in (keys.SLICE_CLASS, keys.CLASS_CHANGE) for key, _ in self.txn.scan(prefix)]
 
 
-def test_a_shared_slice_waits_for_all_its_files_and_takes_the_warmest_class() -> None:
+def test_a_shared_slice_moves_only_to_a_class_that_all_its_files_are_due_for() -> None:
     (scene := Scene()).copy("g")
     assert scene.outcomes() == {NotMoved.SHARED}
     scene.wait(11)
@@ -78,7 +78,7 @@ def test_a_slice_moves_only_if_all_hard_links_of_its_file_are_due() -> None:
     assert scene.outcomes() == {"STANDARD_IA"}
 
 
-def test_a_clone_made_after_the_policy_walk_prevents_the_slices_move() -> None:
+def test_a_slice_is_not_moved_if_it_was_cloned_after_the_policy_walk() -> None:
     plan = (scene := Scene()).plan(COOL, MoveTally())
     scene.copy("g")
     assert plan.objection(plan.moves[scene.slice]) is NotMoved.SHARED
@@ -115,7 +115,7 @@ def test_a_slice_keeps_its_storage_class_for_a_while_after_a_move_or_recall(name
     assert scene.outcomes("move=DEEP_ARCHIVE unmodified=10d") == {NotMoved.ARCHIVED}
 
 
-def test_a_full_move_plan_rotates_through_all_slices_over_several_passes() -> None:
+def test_size_limited_move_plans_cover_all_slices_over_several_passes() -> None:
     scene = Scene()
     unplanned = {scene.slice, *(scene.write(f"f{at}") for at in range(11))}
     scene.wait(11)

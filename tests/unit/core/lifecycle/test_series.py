@@ -100,7 +100,7 @@ def test_the_last_finished_checkpoint_stays_while_the_next_is_written(job: Job) 
     assert list(job.due("remove name=ckpt-* keep=1")) == ["ckpt-1"]
 
 
-def test_the_highest_step_is_kept_if_checkpoints_were_copied_alphabetically(job: Job) -> None:
+def test_a_policy_keeps_the_highest_numbered_checkpoint_even_if_it_was_written_first(job: Job) -> None:
     job.save(10, 6, 7, 8, 9)
     assert job.due_tomorrow() == ["ckpt-6"]
 

@@ -55,7 +55,7 @@ def test_volume_moves_include_use_map_pages_and_partial_mirrors_drop_them(world:
     assert not list(world.txn.scan(keys.USE_PAGE))
 
 
-def test_a_damaged_use_map_page_expires_nothing_even_after_its_repair(world: AgingWorld) -> None:
+def test_no_file_expires_because_of_a_damaged_or_repaired_use_map_page(world: AgingWorld) -> None:
     world.txn.put(pages(world)[0], b"\x01noise")
     with pytest.raises(CorruptState):
         world.due("remove unused=30d")

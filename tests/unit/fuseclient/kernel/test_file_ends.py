@@ -44,7 +44,7 @@ async def test_the_kernel_learns_the_lowest_eof_before_any_other_read_is_answere
     assert pages.resume.call_count == 2
 
 
-async def test_an_eof_round_stays_open_while_a_retried_read_waits_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_retried_read_near_eof_is_not_refused_after_waiting_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: False)
     monkeypatch.setattr(file_ends, "DEFER_S", 3600)
@@ -59,7 +59,7 @@ async def test_an_eof_round_stays_open_while_a_retried_read_waits_for_its_next_p
     await until(lambda: not ends.is_deferred(NODE))
 
 
-async def test_a_reader_that_repeats_one_page_does_not_prolong_an_eof_round(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rereading_one_page_does_not_keep_a_files_new_eof_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: while the round went on, other programs read stale pages, and the other mount's change had to wait."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
     monkeypatch.setattr(file_ends, "DEFER_S", 0.05)

@@ -286,7 +286,7 @@ def test_simple_replies_match_the_kernels_struct_layouts() -> None:
     assert replies.statfs(7, StatFs(4096, 100, 40, 9, 5, 255)) == struct.pack("<IiQ", 96, 0, 7) + packed
 
 
-def test_read_data_is_not_copied_and_never_more_than_asked() -> None:
+def test_a_read_reply_does_not_copy_its_data_and_cannot_exceed_the_requested_size() -> None:
     piece = memoryview(b"abcdef")
     head, *rest = replies.buffers(7, [piece[:2], b"xyz"], 5)
     assert head == struct.pack("<IiQ", 21, 0, 7)

@@ -22,11 +22,11 @@ from tests.kit.waiting import DEADLINE_S
         ("", None),
     ],
 )
-def test_only_a_complete_kernel_stack_outside_a_path_walk_passes_the_gate(functions: str, is_walking: bool | None) -> None:
+def test_a_kernel_stack_is_classified_as_inside_a_path_walk_outside_or_unknown(functions: str, is_walking: bool | None) -> None:
     assert parse_walking("".join(f"[<0>] {name}+0x1/0x2\n" for name in functions.split())) is is_walking
 
 
-async def test_an_unknown_caller_waits_at_a_gate_only_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unidentified_caller_waits_a_limited_time_for_a_blocked_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller may hold the directory's lock, so it must not wait forever."""
     monkeypatch.setattr(gates, "CACHED_S", 0.01)
     invalidated: list[int] = []

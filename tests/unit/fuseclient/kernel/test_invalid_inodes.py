@@ -13,7 +13,7 @@ from keelfs.fuseclient.kernel import callers, invalid_inodes
 from keelfs.fuseclient.kernel.invalid_inodes import WAKE_MAX_S, InvalidInodes
 
 
-def test_no_invalidation_is_omitted_after_a_local_change_until_the_kernel_asks() -> None:
+def test_invalidations_are_not_skipped_between_a_local_change_and_the_next_getattr() -> None:
     """The kernel may have processed the reply to the change after the first invalidation."""
     invalid = InvalidInodes()
     invalid.note_answer(0, [9], is_change=True)
@@ -39,7 +39,7 @@ def test_a_kernel_cache_that_was_refilled_is_invalidated_again(acls: bool) -> No
     assert invalid.must_invalidate(9, data=True)
 
 
-def test_a_burst_of_invalidations_waits_once_for_each_caller_concerned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_burst_of_invalidations_waits_only_once_for_each_affected_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 0.0)
     monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
     invalid = InvalidInodes()
@@ -72,12 +72,12 @@ def test_a_paused_mount_does_not_use_up_its_time_budget_for_waiting_on_callers(m
     wait.assert_called_with(42, 60 + WAKE_MAX_S)
 
 
-def test_the_wait_ends_for_a_caller_that_is_hidden_or_never_sleeps() -> None:
+def test_waiting_for_a_caller_to_run_returns_if_its_pid_is_hidden_or_it_never_sleeps() -> None:
     callers.wait_until_run(0, math.inf)
     callers.wait_until_run(threading.get_native_id(), math.inf)
 
 
-def test_the_wait_for_a_caller_without_a_cpu_ends_at_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_a_caller_to_be_scheduled_stops_at_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callers, "_WAKE_CPU_NS", math.inf)
     monkeypatch.setattr(callers, "time", clock := Mock(monotonic=itertools.count().__next__))
     callers.wait_until_run(threading.get_native_id(), 3)

@@ -266,7 +266,9 @@ async def test_a_hanging_lookup_is_interrupted_when_its_caller_is_killed(
     assert kernel.driver.stats()["in_flight"] == 0
 
 
-async def test_a_killed_caller_still_waits_for_its_change(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_change_is_not_interrupted_when_its_caller_is_killed(
+    kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.mkdir = lambda *_: gate  # type: ignore[method-assign,assignment]
@@ -315,7 +317,9 @@ async def test_an_exiting_program_waits_for_its_flush_unless_the_mount_is_cut_of
     assert protocol.OUT_HEADER.unpack(await kernel.reply()) == (16, -errno.EINTR if cut_off else 0, unique)
 
 
-async def test_a_killed_direct_reader_is_released_without_o_direct(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_direct_read_by_a_killed_process_is_interrupted_even_without_o_direct(
+    kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The kernel sends no INTERRUPT for an asynchronous read through a handle that the mount has made direct."""
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._EXIT_POLL_S", 0.01)
@@ -391,7 +395,7 @@ async def test_a_request_overtaken_by_a_change_is_retried_once(kernel: FakeKerne
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-async def test_a_cache_filling_request_and_its_reply_each_rearm_the_invalidation(
+async def test_an_inode_is_invalidated_again_after_each_cache_filling_request_or_reply(
     kernel: FakeKernel, opcode: Opcode, body: bytes, result: object
 ) -> None:
     invalid, answer = kernel.driver._invalid, asyncio.get_running_loop().create_future()
@@ -516,7 +520,7 @@ async def test_an_abandoned_open_clears_the_record_of_a_starting_program(
     assert not port.programs
 
 
-def test_the_stat_of_a_running_thread_is_never_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_proc_stat_file_of_a_running_thread_is_never_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """execve(2) holds that file's lock while it waits for its FLUSH, so the mount and the program would wait for each other."""
     monkeypatch.setattr(callers, "parse_exiting", lambda stat: pytest.fail("it was read"))
     assert not callers.is_exiting(os.getpid())

@@ -68,7 +68,7 @@ def listener() -> Iterator[Listener]:
     kernel.ours.close()
 
 
-def test_a_queued_drop_only_expires_a_name_that_was_looked_up_again(listener: Listener) -> None:
+def test_a_queued_invalidation_expires_a_newly_looked_up_name_instead_of_dropping_it(listener: Listener) -> None:
     """Dropping the name would detach whatever has been mounted on it since."""
     listener.notifier.invalidate_entry(9, b"a")
     listener.dentries.add(9, [(b"a", attr(30))], 1.0)
@@ -94,7 +94,7 @@ def test_no_directory_is_renamed_to_a_name_that_is_being_dropped(listener: Liste
 
 
 @pytest.mark.parametrize("change", ["none", "before", "during", "doubt"])
-def test_the_new_name_expires_if_another_mount_has_overtaken_the_rename(listener: Listener, change: str) -> None:
+def test_a_rename_target_expires_in_the_kernel_if_another_mount_changed_the_source(listener: Listener, change: str) -> None:
     """Regression: the drop of the old name waited for the rename and found nothing, so the new name resolved to the replaced
     file.
     """
@@ -127,7 +127,7 @@ async def test_renaming_a_missing_name_over_a_directory_returns_estale(
         await routes.routes(0)[Opcode.RENAME].call(port, 9, SimpleNamespace(newdir=9, name=b"a", newname=b"b", flags=0), None)
 
 
-def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
+def test_an_expired_name_stays_in_the_dentry_table(listener: Listener) -> None:
     """Otherwise a failed lookup would detach the mounts on it."""
     listener.notifier.expire_entry(9, b"a")
     assert listener.dentries.get(9, b"a") is not None
@@ -182,7 +182,7 @@ def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
     assert notify.inval_entry(9, b"a", 0) in listener.messages(3)
 
 
-def test_a_changed_name_is_dropped_and_a_possibly_stale_one_is_expired(listener: Listener) -> None:
+def test_a_changed_dentry_is_dropped_but_a_possibly_stale_dentry_is_only_expired(listener: Listener) -> None:
     """Regression: a caller that woke up after the expiry renewed the TTL of a renamed file's old name."""
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_entry(9, b"a")
@@ -199,7 +199,7 @@ def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: L
         assert listener.messages(2) == [notify.inval_inode(10, data=False), notify.inval_inode(10, data=True)]
 
 
-def test_names_are_expired_one_by_one(listener: Listener) -> None:
+def test_expiring_all_names_sends_one_kernel_notification_per_cached_name(listener: Listener) -> None:
     listener.dentries.add(9, [(b"without a lifetime", attr(22))], 0)
     listener.notifier.start(expires_names=True)
     listener.notifier.expire_names()
@@ -217,7 +217,7 @@ def test_an_uncached_or_expired_name_needs_no_notification(listener: Listener) -
     assert not listener.notifier.names.queued
 
 
-def test_a_remote_change_makes_only_a_directory_contended(listener: Listener) -> None:
+def test_a_remote_change_marks_directories_but_not_files_as_contended(listener: Listener) -> None:
     listener.dentries.moved(500, (9, b"empty directory"))
     for ino in (500, 501):
         listener.notifier.note_remote_change(ino)
@@ -249,7 +249,7 @@ def test_the_dentry_table_shrinks_when_the_kernel_evicts_inodes(listener: Listen
 
 
 @pytest.mark.parametrize("tracks_names", [True, False])
-async def test_without_expire_support_the_acknowledgement_waits_for_the_ttl_of_names(
+async def test_an_acknowledgement_waits_for_the_ttl_if_the_kernel_cannot_expire_names(
     tracks_names: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The only alternative is to drop the names, which would detach the mounts on them."""
@@ -317,7 +317,7 @@ def test_the_notifier_uses_and_closes_its_own_descriptor() -> None:
     listener.ours.close()
 
 
-def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Listener) -> None:
+def test_a_lookup_does_not_wait_for_an_invalidation_in_the_directory_it_has_locked(listener: Listener) -> None:
     """Regression: after a stat of a moved directory, the program's next lookup in the former parent took a second."""
     listener.dentries.remove(9, b"a")
     listener.notifier.start(expires_names=True)
@@ -326,7 +326,7 @@ def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Lis
     assert listener.messages(2) == [notify.inval_entry(9, b"a", flags) for flags in (1, 0)]
 
 
-async def test_the_drop_of_a_former_name_overtakes_blocked_notifications(listener: Listener) -> None:
+async def test_invalidating_a_former_name_does_not_wait_behind_blocked_notifications(listener: Listener) -> None:
     """Regression: the notifications waited for the lock of a lookup, which in turn waited for the drop.
 
     The lookup timed out after a second, and `stat` failed with ESTALE.
@@ -386,7 +386,7 @@ async def test_a_lookup_drops_the_former_name_of_each_moved_directory_that_it_fi
     assert list(listener.notifier.former_names.queued) == [(9, b"a"), (9, b"b")]
 
 
-async def test_a_rename_during_the_drop_of_a_former_name_keeps_its_new_name(
+async def test_a_repeated_lookup_does_not_drop_the_name_set_by_a_concurrent_rename(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: the repeated lookup mistook the newest name for another former name."""

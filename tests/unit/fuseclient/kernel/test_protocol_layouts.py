@@ -154,7 +154,7 @@ def test_each_partial_layout_matches_the_start_of_its_c_struct(
     assert layout.size <= answers[f"sizeof(struct {name})"]
 
 
-def test_data_after_a_partial_layout_is_at_the_kernels_offset(answers: dict[str, int]) -> None:
+def test_fuse_header_sizes_match_the_offsets_in_the_kernels_structs(answers: dict[str, int]) -> None:
     assert answers["offsetof(struct fuse_entry_out, attr)"] == p.ENTRY_OUT_HEAD.size
     assert answers["offsetof(struct fuse_attr_out, attr)"] == p.ATTR_OUT_HEAD.size
     assert answers["sizeof(struct fuse_entry_out)"] == p.ENTRY_OUT_BYTES == p.ENTRY_OUT_HEAD.size + p.FUSE_ATTR.size

@@ -34,7 +34,7 @@ def layout_of(sources: list[tuple[int, int] | None]) -> FileLayout:
 
 @pytest.mark.full
 @given(SOURCES, SOURCES)
-def test_layout_differences_are_exactly_the_bytes_with_a_different_source(old, new):
+def test_comparing_file_layouts_yields_exactly_the_bytes_whose_source_differs(old, new):
     def at(sources, offset):
         return sources[offset // 3] if offset < 3 * len(sources) else None
 
@@ -48,7 +48,7 @@ def scribble(path: Path, offset: int, data: bytes) -> None:
         mapping[offset : offset + len(data)] = data
 
 
-def test_only_writes_of_others_count_as_changes_of_an_exposed_copy(home):
+def test_a_passthrough_copy_counts_as_modified_only_by_writes_that_bypass_the_mount(home):
     local = CopyFile(home / "7", is_new=True)
     local.write(0, os.urandom(3 * SEGMENT_BYTES), overrides=False)
     local.expose()
@@ -68,7 +68,7 @@ def test_only_writes_of_others_count_as_changes_of_an_exposed_copy(home):
     local.close()
 
 
-def test_a_mapping_counts_as_a_user_after_its_descriptor_is_closed(home):
+def test_a_mapped_backing_file_is_still_in_use_after_its_descriptor_is_closed(home):
     local = CopyFile(home / "7", is_new=True)
     local.write(0, b"x", overrides=False)
     for mode, access in (("rb", mmap.ACCESS_READ), ("r+b", mmap.ACCESS_WRITE)):
@@ -103,7 +103,7 @@ def test_a_sweep_skips_directories_that_no_mount_created(home):
 
 
 @pytest.mark.full
-def test_exposing_a_copy_does_not_read_its_holes(home):
+def test_exposing_a_backing_file_to_the_kernel_does_not_read_its_holes(home):
     local, far = CopyFile(home / "7", is_new=True), 1000 * SEGMENT_BYTES
     local.write(0, b"first", overrides=False)
     local.write(far + SEGMENT_BYTES - 2, b"across a border", overrides=False)

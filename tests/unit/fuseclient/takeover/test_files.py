@@ -49,7 +49,7 @@ def test_a_trimmed_slab_is_reused_for_another_record_size(tmp_path: Path) -> Non
     assert contents(tmp_path / "j") == [(2, b"small", b"")]
 
 
-def test_records_are_valid_again_once_the_one_that_did_not_fit_is_dropped(
+def test_takeover_records_are_valid_again_after_dropping_a_record_that_did_not_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_space(*_: int) -> None:
@@ -76,7 +76,9 @@ def test_a_corrupted_record_is_detected(tmp_path: Path, at: int) -> None:
 
 
 @pytest.mark.parametrize("step", [-1, 1])
-def test_records_of_another_format_are_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+def test_takeover_records_of_another_format_are_refused_but_not_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
+) -> None:
     with monkeypatch.context() as other:
         other.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + step)
         Slots(tmp_path / RECORDS_FILE).close()
@@ -94,7 +96,7 @@ def test_only_optional_records_of_a_later_release_are_ignored(tmp_path: Path, ki
     assert (records.top.changes.loss_slot is not None) == is_lost
 
 
-def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Path) -> None:
+def test_fetching_the_fuse_descriptor_refuses_other_descriptors_and_symlinks(tmp_path: Path) -> None:
     (folder := tmp_path / ("long" * 40)).mkdir()
     with descriptors.listen(folder / "s") as listener, open(os.devnull) as wrong:
         assert (folder / "s").stat().st_mode & 0o777 == 0o600

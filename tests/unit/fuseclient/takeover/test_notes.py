@@ -52,13 +52,13 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
     ],
     ids=["junction", "attributes", "home", "bitmap", "url", "loss"],
 )
-def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: bytes) -> None:
+def test_a_malformed_takeover_note_is_recorded_as_a_loss_of_changes(reopen: Reopen, name: bytes, value: bytes) -> None:
     assert reopen().top.changes.loss_slot is None
     reopen().notes.set(name, value)
     assert reopen().top.changes.loss_slot is not None
 
 
-async def test_a_successor_refuses_truncation_by_an_unknown_pid_only_after_a_failed_write(reopen: Reopen) -> None:
+async def test_the_guard_against_truncation_after_a_failed_write_survives_a_takeover(reopen: Reopen) -> None:
     reopen().truncations().write_failed(2, 7)
     await reopen().truncations().check(2, 8, pid=0)
     with pytest.raises(FsError):
@@ -94,7 +94,7 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     assert parent == attr_of(5)
 
 
-def test_the_notes_that_map_inodes_to_volumes_are_bounded_and_keep_inodes_in_use(
+def test_the_recorded_inode_to_volume_map_is_bounded_and_keeps_inodes_in_use(
     reopen: Reopen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.fuseclient.takeover.tree.HOMES_MAX", 16)
@@ -114,7 +114,7 @@ def test_the_notes_that_map_inodes_to_volumes_are_bounded_and_keep_inodes_in_use
 
 
 @pytest.mark.parametrize("lost", ["records", "session"])
-async def test_a_loss_is_reported_once_after_a_second_crash(
+async def test_lost_changes_are_reported_exactly_once_even_after_a_second_worker_crash(
     reopen: Reopen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
     monkeypatch.setattr(RecordedVolume, "begin_serving", MagicMock())

@@ -74,7 +74,7 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
         assert "/home/dir/evil" in [change.path for change in await changes(admin, volume="vol", path="home", after=after)]
 
 
-async def test_a_read_only_mirror_cannot_overwrite_a_position_or_claim_admin_limits(tmp_path: Path) -> None:
+async def test_a_read_only_mirror_cannot_impersonate_another_mirror_or_an_admin(tmp_path: Path) -> None:
     async with (
         secured(tmp_path, sessions_max=4) as site,
         admin_connection(site.client("good")) as good,

@@ -148,7 +148,7 @@ async def test_the_leader_refuses_a_copy_that_could_differ_in_a_second_store(log
     assert (await eve.read(check_copy=check_of(early))).errno == errno.EAGAIN  # it could still upload to the new store
 
 
-async def test_a_copy_that_the_leader_cannot_read_replaces_nothing(log: Log, tmp_path: Path) -> None:
+async def test_a_tenants_compaction_is_refused_if_the_leader_cannot_verify_the_copied_data(log: Log, tmp_path: Path) -> None:
     await append(await log.opened(), [os.urandom(500)])
     forged = await log.copy(bytes(500))
     (tmp_path / "store").rename(tmp_path / "out of the leader's reach")

@@ -120,7 +120,7 @@ def test_field_counting_stops_at_the_limit() -> None:
 
 @pytest.mark.full
 @given(st.binary(max_size=60))
-def test_the_field_count_handles_arbitrary_bytes(raw: bytes) -> None:
+def test_counting_protobuf_fields_does_not_crash_on_arbitrary_bytes(raw: bytes) -> None:
     wire.identify(raw)
     try:
         assert decoding.check(pb.Request, raw) <= len(raw) // 2  # which is why short messages skip the count
@@ -280,7 +280,7 @@ async def test_the_requests_of_a_frame_are_not_all_decoded_at_once(site: Site) -
 
 
 @pytest.mark.full
-async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_request_that_is_slow_to_decode_is_not_requeued_forever(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the leader requeued such a request in every turn, and decoded it again forever."""
     peer, decode, decoded = await site.mounted("writer"), wire.decode_request, list[bytes]()
     lane = site.server.leader_state.sessions.get(peer.attached.session).stream.lane
@@ -343,7 +343,7 @@ def test_the_peer_port_refuses_too_many_fields() -> None:
 
 
 @pytest.mark.full
-async def test_a_proxy_link_limits_fields_and_its_sender_stays_below_the_limit() -> None:
+async def test_both_ends_of_a_proxy_link_observe_the_limit_on_fields_per_frame() -> None:
     transport = Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0})
     proxy_link = link.ProxyLink(pytest.fail)
     proxy_link.connection_made(transport)

@@ -107,7 +107,7 @@ async def test_a_request_flood_is_throttled_but_lease_renewals_are_not(site: Sit
 
 
 @pytest.mark.parametrize("first_is", ["queued", "a clone", "given up"])
-async def test_a_retry_that_the_guard_refuses_gets_the_outcome_of_the_original(site: Site, first_is: str) -> None:
+async def test_a_retry_gets_the_original_outcome_even_if_the_grant_would_refuse_the_retry(site: Site, first_is: str) -> None:
     """Regression: the mount got the refusal, although the change had taken effect."""
     admin = await site.admin.peer()
     home = ino_of(await admin.change(mkdir=pb.MkDir(parent=admin.root, name=b"home", mode=0o777)))

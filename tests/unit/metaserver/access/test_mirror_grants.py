@@ -66,7 +66,7 @@ async def test_a_mount_at_a_mirror_is_confined_and_is_closed_when_its_grant_is_r
         assert (await at_mirror.ok("Mirror.Promote")).complete
 
 
-async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_it(tmp_path):
+async def test_a_token_works_for_public_calls_at_a_mirror_until_it_is_revoked_at_the_source(tmp_path):
     async with mirrored(tmp_path) as (source, copy), admin_connection(source.admin) as admin:
         await admin.ok("Meta.MkDir", volume="vol", path="team")
         outside = (await admin.ok("Meta.MkDir", volume="vol", path="other")).attributes.inode
@@ -143,7 +143,7 @@ async def test_a_read_that_the_source_answers_is_watched_at_the_mirror(tmp_path)
             await bob.until(lambda: any(ino in (note.inval_inode.ino, note.watch_ended.ino) for note in bob.notes))
 
 
-async def test_a_lookup_that_the_source_answers_is_not_cached(tmp_path):
+async def test_a_lookup_that_a_mirror_forwards_to_its_source_is_not_cached(tmp_path):
     async with mirrored(tmp_path) as (source, copy):
         root = await source.admin.peer()
         await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))

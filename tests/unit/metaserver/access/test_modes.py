@@ -64,7 +64,7 @@ async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict
 
 
 @pytest.mark.full
-async def test_each_mode_gets_the_admins_result_or_a_refusal_without_effect(tmp_path: Path) -> None:
+async def test_each_grant_mode_refuses_exactly_its_forbidden_operations_without_side_effects(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)  # so nothing is reaped in the background
         admin = await site.admin.peer()
@@ -142,7 +142,7 @@ async def test_permissions_are_checked_unless_the_request_skips_them(tmp_path: P
 
 
 @pytest.mark.parametrize(("cred", "uid"), [(pb.Cred(), 7), (pb.Cred(skip_checks=True), 0), (None, 0)])
-def test_squashing_maps_only_reads_that_are_checked_for_a_user(cred: pb.Cred | None, uid: int) -> None:
+def test_squashing_applies_to_a_read_only_if_its_permissions_are_checked(cred: pb.Cred | None, uid: int) -> None:
     request = pb.Request(lookup=pb.Lookup(cred=cred))
     Terms(users=(7,), groups=(8,), squash=True).map_user(request, change=False)
     assert request.lookup.cred.uid == uid

@@ -47,7 +47,7 @@ async def test_a_journal_cannot_use_up_another_tenants_quota(street: Street, ste
     await street.assert_bob_can_write()
 
 
-async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
+async def test_a_journal_can_add_only_a_bounded_amount_once_snapshots_exceed_the_quota(street: Street) -> None:
     own = street.own
     await street.limit(own.top, 1000 * MIB)
     first = (await street.hostile.ask(pb.AllocateIds(kind=ops.SLICE_IDS, count=40))).first_id
@@ -110,7 +110,7 @@ async def test_a_session_reserves_headroom_for_a_limited_number_of_owners(street
 
 
 @pytest.mark.full
-async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(street: Street) -> None:
+async def test_a_recalled_leaseholder_may_send_and_resend_a_full_journal(street: Street) -> None:
     await street.limit(street.admin.root, 200 * MIB)
     await lease(street.bob, street.hostile)
     await street.assert_bob_can_write()
@@ -189,7 +189,7 @@ async def test_a_backdated_change_does_not_shorten_trash_retention_or_the_delete
 
 @pytest.mark.full
 @pytest.mark.parametrize("inside", [False, True])
-async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Street, inside: bool) -> None:
+async def test_a_tenants_admin_calls_recall_only_leases_inside_its_directory(street: Street, inside: bool) -> None:
     await street.site.grant("eve", path=b"home", quotas=True)
     await lease(street.bob)
     place = {"volume": "vol", "path": b"home/dir"}

@@ -134,7 +134,7 @@ async def site(tmp_path):
         yield new_site
 
 
-async def test_every_admin_port_method_has_a_rule_and_an_expectation(site):
+async def test_every_admin_port_method_has_an_access_rule_and_a_test_case(site):
     assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys() | {WITHOUT_RULE}
     async with admin_connection(site.admin) as call:
         services = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
@@ -227,13 +227,13 @@ async def test_concurrent_calls_are_limited_per_identity(site):
         await until(has_capacity)
 
 
-async def test_the_gate_forgets_an_identity_without_running_calls(site):
+async def test_an_identitys_call_counter_is_removed_when_its_last_call_finishes(site):
     async with admin_connection(site.client("mount")) as call:
         await call.ok("Changelog.Stat")
     await until(lambda: not site.server.ports._gate._running)
 
 
-async def test_a_node_catches_up_before_denying_and_serves_status_without_a_quorum(site, monkeypatch):
+async def test_a_node_catches_up_on_grants_before_it_denies_a_call(site, monkeypatch):
     async def catch_up():
         await site.grant("late", Role.OPERATOR)
 

@@ -233,7 +233,7 @@ async def test_a_snapshot_of_a_removed_directory_is_mounted_by_its_recorded_path
 
 @pytest.mark.full
 @pytest.mark.parametrize("credential", ["token", "delegation"])
-async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor(
+async def test_a_tenant_cannot_reach_snapshots_of_an_earlier_directory_at_the_same_path(
     site: Site, admin: Peer, credential: str
 ) -> None:
     name, path = credential.encode(), f"{credential}/.snapshots/v1"

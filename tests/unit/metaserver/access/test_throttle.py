@@ -63,7 +63,7 @@ def test_one_slow_acknowledgement_is_tolerated_and_a_second_suspends_caching() -
     assert (client.review(200), client.review(400)) == (True, False)
 
 
-async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
+async def test_a_reader_that_ignores_invalidations_may_not_cache_in_any_session(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budgets, "DELAY_MAX_S", 0)
@@ -156,7 +156,7 @@ async def test_a_run_throttles_its_client_only_if_its_steps_are_costly(site: Sit
     assert live_session(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
 
 
-async def test_a_run_of_cheap_steps_does_not_hide_costly_changes(site: Site) -> None:
+async def test_a_client_cannot_evade_throttling_by_mixing_cheap_steps_with_costly_changes(site: Site) -> None:
     peer = await mount_claim(site, "a")
     step = ops.RmDir(peer.root, b"d", ops.ROOT)
     items = [ops.Item(peer.attached.session, 1, 0, op) for op in (step, step, ops.Run((step,) * 256, (0,) * 256))]
@@ -176,7 +176,7 @@ async def test_each_step_of_a_run_counts_as_a_change_in_flight(site: Site, monke
 
 
 @pytest.mark.full
-async def test_a_relayed_change_completes_after_the_same_admin_fills_its_throttle(
+async def test_a_relayed_change_completes_after_another_mount_of_the_admin_fills_the_throttle(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: the two mounts had one throttle but two shares. Results woke only one share, so the other mount hung."""

@@ -127,7 +127,7 @@ async def test_a_token_wider_than_its_grant_is_limited_to_the_grant(site):
         assert is_denied(await call("Meta.GetAttr", volume="vol", path="/"))
 
 
-async def test_token_calls_cannot_bypass_a_directory_without_search_permission(site):
+async def test_calls_with_a_token_cannot_bypass_a_directory_without_search_permission(site):
     admin = await site.admin.peer()
     await site.grant("user", users=(7,), groups=(7,))
     outer = await mkdir(admin, b"outer")
@@ -150,7 +150,7 @@ async def test_the_changelog_hides_session_ids_from_a_token_of_the_same_identity
 
 
 @pytest.mark.parametrize("end", ["expiry", "token", "grant"])
-async def test_an_invalidated_token_ends_its_watch_and_starts_a_connection_timeout(site, monkeypatch, end):
+async def test_a_changelog_watch_ends_when_its_token_expires_or_is_revoked(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 600)
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
@@ -235,7 +235,7 @@ async def test_a_client_queues_a_burst_instead_of_exceeding_its_limits(site, mon
         await asyncio.gather(*burst)
 
 
-async def test_a_call_that_the_server_ends_first_stops_counting_as_unfinished(site):
+async def test_a_call_that_the_server_ends_early_is_no_longer_tracked_as_unfinished(site):
     async with bearer(site, token(site)) as call:
         outcome = await outcome_of(call._channel.stream_stream("/no/such")(metadata=call.metadata))
         assert outcome.code is grpc.StatusCode.UNIMPLEMENTED
@@ -267,7 +267,7 @@ async def non_reading_client(site):
         writer.transport.abort()
 
 
-async def test_unread_replies_count_as_calls_until_revocation_closes_the_connection(site, monkeypatch):
+async def test_calls_with_unread_replies_count_against_the_call_limit_until_disconnected(site, monkeypatch):
     monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 4)
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 0.01)
@@ -283,7 +283,7 @@ async def test_unread_replies_count_as_calls_until_revocation_closes_the_connect
 
 @pytest.mark.full
 @pytest.mark.parametrize("path", ["/keelfs.admin.v1.Admin/Status", "/no/such"])
-async def test_unread_refusals_cannot_use_up_the_ports_call_limit(site, path):
+async def test_a_client_that_reads_no_replies_cannot_exhaust_the_admin_ports_call_limit(site, path):
     port = set_limits(site)
     async with non_reading_client(site) as start, admin_connection(site.admin) as admin:
         start(path)

@@ -49,7 +49,7 @@ async def test_no_token_or_directory_can_use_all_sessions_of_an_identity(site: S
     assert await attach_until_refused(site, "", ["x", "y"]) == 1, "many tokens do not raise the identity's limit"
 
 
-async def test_turns_are_split_evenly_by_directory_and_then_by_token() -> None:
+async def test_server_time_is_split_evenly_by_directory_and_then_by_token() -> None:
     turn_order: list[TokenOwner] = []
     share = Share(lambda: len(turn_order) * 2 * SHARED.turn_s, SHARED)
     greedy, sibling, other = TokenOwner(b"a", "1"), TokenOwner(b"a", "2"), TokenOwner(b"b", "1")
@@ -61,7 +61,7 @@ async def test_turns_are_split_evenly_by_directory_and_then_by_token() -> None:
     assert [turn_order[:20].count(token_owner) for token_owner in (greedy, sibling, other)] == [5, 5, 10]
 
 
-async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
+async def test_a_token_with_a_pending_lease_recall_does_not_starve_other_tokens() -> None:
     turn_order: list[Lane] = []
     share = Share(lambda: len(turn_order) * 2 * SHARED.turn_s, SHARED)
     lanes = [Lane(share, Outbox(), 1, pytest.fail, TokenOwner(place, "node")) for place in (b"a", b"b")]
@@ -72,7 +72,7 @@ async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
     assert turn_order[:10].count(lanes[1]) == 5
 
 
-async def test_tokens_for_two_directories_switch_an_identity_to_the_shared_allowance(site: Site) -> None:
+async def test_tokens_for_two_directories_are_throttled_like_competing_tenants(site: Site) -> None:
     state = site.server.leader_state
     state.tables.budgets._places.clear()  # the administrator has left
     share = live_session(site, await mount_claim(site, "a")).stream.lane.share
@@ -82,7 +82,7 @@ async def test_tokens_for_two_directories_switch_an_identity_to_the_shared_allow
     assert share.allowance == SHARED
 
 
-def test_only_tokens_above_their_fair_share_are_in_excess() -> None:
+def test_only_tokens_above_their_fair_share_are_reported_as_over_the_limit() -> None:
     sizes = [(TokenOwner(b"a", str(number)), 10) for number in range(9)] + [
         (TokenOwner(b"b", "0"), 40),
         (TokenOwner(b"c", "0"), 5),
@@ -108,7 +108,9 @@ async def test_open_files_id_allocations_and_clones_are_limited_per_token(site: 
 
 
 @pytest.mark.full
-async def test_partial_frames_count_toward_their_tokens_memory_immediately(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partial_frames_count_toward_the_memory_limit_of_a_token_immediately(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 4 << 20)
     modest, greedy = await mount_claim(site, "b"), [await mount_claim(site, "a") for _ in range(8)]
     lanes = [live_session(site, client).stream.lane for client in (modest, *greedy)]

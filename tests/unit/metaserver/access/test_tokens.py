@@ -259,7 +259,7 @@ def test_a_client_keeps_its_last_well_formed_token_and_requires_tls(tmp_path: Pa
 
 
 @pytest.mark.full
-def test_a_validly_signed_token_with_a_corrupt_certificate_raises_only_denied(tmp_path: Path) -> None:
+def test_a_validly_signed_token_with_a_corrupt_certificate_is_denied(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
     bit_string = der.replace(b"\x0c\x04team", b"\x03\x04\0eam")  # the library raises TypeError when it formats this name
@@ -328,7 +328,7 @@ async def test_token_refusals_are_counted_by_identity_and_logged_at_a_limited_ra
 
 
 @pytest.mark.full
-async def test_revocation_affects_only_that_token_even_if_it_is_signed_again(holder: Holder) -> None:
+async def test_revoking_a_token_revokes_only_tokens_with_the_same_id(holder: Holder) -> None:
     site, times = holder.site, {"nbf": int(time.time()), "exp": int(time.time()) + 30 * 86400}
     token, twin, other = (signed_token(holder.certs, jti=token_id, **times) for token_id in "aab")
     revoked_peer, other_peer = await holder.attach(token), await holder.attach(other)

@@ -157,7 +157,7 @@ async def test_claiming_that_an_outside_file_is_open_gives_no_access(scene: Scen
         await assert_out_of_reach(scene, eve, scene.other)
 
 
-async def test_an_attach_reply_reveals_no_stamps_of_files_outside_the_grant(scene: Scene) -> None:
+async def test_an_attach_reply_reveals_nothing_about_open_files_outside_the_grant(scene: Scene) -> None:
     async with scene.eve() as first:
         await first.ask(pb.Confirm())
     async with scene.eve(open_inodes=[*scene.other, scene.own.file], acknowledges=True, **first.resume_fields) as eve:
@@ -253,7 +253,7 @@ async def test_a_tenant_cannot_probe_the_version_of_an_outside_file(scene: Scene
 
 
 @pytest.mark.full
-async def test_repeating_a_first_attach_keeps_no_open_files_from_a_wider_grant(scene: Scene) -> None:
+async def test_a_repeated_attach_does_not_inherit_files_opened_under_a_wider_grant(scene: Scene) -> None:
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
     async with (
         scene.eve(subdir=b"home/../home", new_secret=b"s" * 32) as first,
@@ -333,7 +333,7 @@ async def test_a_tenant_cannot_recall_a_lease_outside_its_grant(scene: Scene) ->
 
 
 @pytest.mark.full
-async def test_a_tenants_leases_are_recalled_before_an_ancestor_leaves_its_grant(scene: Scene) -> None:
+async def test_a_tenants_leases_are_recalled_before_an_ancestor_is_moved_out_of_the_grant(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
         rename = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
@@ -368,7 +368,7 @@ async def test_a_tenant_is_not_notified_of_changes_outside_its_grant(scene: Scen
         assert await notifications(eve) == []
 
 
-async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
+async def test_exceeding_the_watch_limit_does_not_subscribe_a_tenant_to_the_whole_volume(scene: Scene) -> None:
     peer = await scene.site.client("eve").peer(subdir=b"home")
     await peer.send_requests(*[pb.Request(seq=n, mkdir=pb.MkDir(parent=peer.root, name=b"%d" % n)) for n in range(1, 30)])
     await peer.until(lambda: any(note.HasField("watch_ended") for note in peer.notes))
@@ -403,7 +403,7 @@ async def test_claiming_root_or_skip_checks_does_not_bypass_the_grants_users(sce
 
 
 @pytest.mark.full
-async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene) -> None:
+async def test_the_server_enforces_the_user_of_a_grant_and_clears_set_id_bits(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     store, file = scene.site.server.store, scene.own.file
     async with scene.eve() as eve:
@@ -526,7 +526,7 @@ async def test_narrowing_a_grant_applies_to_existing_sessions(scene: Scene) -> N
 
 
 @pytest.mark.full
-async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> None:
+async def test_a_session_resumed_under_another_grant_cannot_keep_its_open_files(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"homework", mode=Mode.READ_ONLY)
     async with scene.eve(subdir=b"homework") as reader:
         ino_of(await reader.ask(pb.Open(ino=scene.other.file)))

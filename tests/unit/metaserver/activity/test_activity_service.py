@@ -203,7 +203,7 @@ async def test_operators_see_a_full_persistent_volume_with_advice_to_resize_it(t
 
 
 @pytest.mark.parametrize(("name", "is_valid"), [("team/data", True), ("team/data; rm -r", False)])
-async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_valid):
+async def test_activity_reports_name_the_kubernetes_claim_of_hints_mounts_and_directories(tmp_path, name, is_valid):
     async with serving(tmp_path) as harness, admin_connection(harness) as call:
         await harness.make_volume("k8s")
         top = await harness.peer(volume="k8s")

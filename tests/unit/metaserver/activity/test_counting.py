@@ -55,7 +55,7 @@ def test_the_first_report_counts_in_full_only_for_a_new_mount(is_new: bool, upti
     assert reports.take(encoded(uptime_ms=1000 * uptime_s, read_bytes=750), 110.0).number("read_bytes") == 50
 
 
-def test_rates_cover_the_window_and_leave_out_locks() -> None:
+def test_operation_rates_use_only_the_recent_window_and_exclude_lock_calls() -> None:
     reports = MountReports(0.0)
     for now_s in range(100):
         reads = 1000 * min(now_s, 50) + 10 * now_s
@@ -80,7 +80,7 @@ BAD_COUNTERS = {
 
 
 @pytest.mark.parametrize("case", BAD_COUNTERS)
-def test_an_impossible_counter_counts_as_unchanged(case: str) -> None:
+def test_an_impossible_counter_in_a_mount_report_is_treated_as_unchanged(case: str) -> None:
     honest = {"meta": latency(10, 0.5), "errors": 10, "store_errors": {"get": 10}}
     reports = MountReports(0.0)
     reports.take(encoded(**honest), 0.0)
@@ -136,7 +136,7 @@ def test_the_usage_history_is_bounded_and_keeps_recent_samples_in_full() -> None
     assert (shown[0], shown[-1]) == (samples[0], samples[-1])
 
 
-def test_an_idle_history_has_two_samples_and_tolerates_a_backward_clock_jump() -> None:
+def test_an_idle_usage_history_has_two_samples_and_tolerates_a_backward_clock_jump() -> None:
     packed = b""
     for time_s in range(0, 1000, 10):
         packed = history.with_sample(packed, UsageSample(time_s, 7, 1))

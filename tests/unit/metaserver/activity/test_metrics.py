@@ -172,7 +172,7 @@ async def test_a_bogus_mount_report_affects_no_other_volume_and_breaks_no_scrape
     assert (after("keelfs_reports_ignored_total"), after("keelfs_mounts_read_bytes_total", volume="other")) == (1, 7)
 
 
-async def test_volumes_beyond_the_label_limit_share_one_monotonic_series(tmp_path, monkeypatch):
+async def test_volumes_beyond_the_label_limit_share_one_monotonic_metric_series(tmp_path, monkeypatch):
     monkeypatch.setattr(totals, "LABELS_MAX", 3)
     async with serving(tmp_path) as harness, admin_connection(harness) as call:
         for name in "bcde":

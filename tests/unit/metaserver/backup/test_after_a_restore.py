@@ -132,7 +132,7 @@ async def test_a_mistyped_key_file_path_reports_that_the_key_has_not_changed(buc
 
 
 @pytest.mark.full
-async def test_switching_to_an_incomplete_archive_copy_adds_a_base_and_ends_the_original(
+async def test_switching_backups_to_an_incomplete_copy_of_the_archive_uploads_a_new_base(
     bucket: Bucket, tmp_path: Path
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -196,7 +196,7 @@ async def test_a_backup_with_a_damaged_description_is_restored(
 
 
 @pytest.mark.full
-async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_volume_copied_from_a_former_archive_uses_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
     """This happens after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
     mirror_bucket = Bucket(tmp_path / "own")
     async with bucket.served(tmp_path / "data") as site:

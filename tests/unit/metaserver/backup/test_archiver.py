@@ -352,7 +352,7 @@ async def test_no_base_is_written_while_log_uploads_fail(
         await until(lambda: len(bucket.archive.bases()) == 2, "the base")
 
 
-async def test_the_restore_of_an_earlier_backup_lists_no_other_backups(bucket: Bucket, tmp_path: Path) -> None:
+async def test_restoring_an_earlier_backup_does_not_need_a_listing_of_all_backups(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await back_up(site)
     [backup] = bucket.earlier()
@@ -360,7 +360,7 @@ async def test_the_restore_of_an_earlier_backup_lists_no_other_backups(bucket: B
         await bucket.state(backup)
 
 
-async def test_the_end_of_a_timeline_is_kept_for_a_volume_with_a_damaged_description(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_timelines_last_state_is_kept_despite_a_damaged_backup_description(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await back_up(site)
         await bucket.write(await site.peer(), 1)
@@ -547,7 +547,7 @@ async def fail_on(peer: Peer, ino: int) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("met_by", ["an operation", "a repair"])
-async def test_the_archive_stays_restorable_after_corruption_that_its_base_lacks(
+async def test_the_archive_stays_restorable_if_the_state_is_corrupted_after_the_last_base(
     bucket: Bucket, tmp_path: Path, met_by: str
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -563,7 +563,9 @@ async def test_the_archive_stays_restorable_after_corruption_that_its_base_lacks
 
 @pytest.mark.full
 @pytest.mark.parametrize("met_by", ["a lock", "the end of a session"])
-async def test_in_quarantine_only_new_damage_begins_another_timeline(bucket: Bucket, tmp_path: Path, met_by: str) -> None:
+async def test_a_quarantined_volume_starts_a_backup_timeline_only_for_new_damage(
+    bucket: Bucket, tmp_path: Path, met_by: str
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         ino = ino_of(await (peer := await site.peer()).create(b"file"))
         lock = pb.SetLock(ino=ino_of(await peer.create(b"locked")), kind=ops.LOCK_FLOCK, owner=1, type=1)

@@ -115,7 +115,7 @@ def test_a_base_upload_retries_a_part_after_a_transient_failure(archive: Archive
         add_base(archive, base.timeline, 2)
 
 
-def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path) -> None:
+def test_an_archive_is_found_even_if_its_cluster_record_is_missing(archive: Archive, tmp_path: Path) -> None:
     fill(archive)
     shutil.rmtree(tmp_path / "store" / "_backups" / "clusters")
     assert archives_in(archive.store) == {ONE: key_id(KEY)}

@@ -99,7 +99,7 @@ async def has_key(archive: Archive, key: bytes) -> bool:
 
 
 @pytest.mark.full
-async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucket, tmp_path: Path) -> None:
+async def test_forged_archive_objects_affect_neither_backup_expiry_nor_restores(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await ask(site, lambda client: client.set_volume("vol", json.dumps({"backup_count": 2})))
         first = await fill(bucket, site, 1)
@@ -195,7 +195,9 @@ async def test_a_server_and_its_disk_clone_do_not_keep_writing_the_same_timeline
 
 
 @pytest.mark.full
-async def test_a_second_restore_takes_over_the_archive_from_one_that_never_started(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_second_restore_takes_over_the_archive_from_an_unstarted_restored_cluster(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
     for name in ("first", "second"):
@@ -213,7 +215,9 @@ async def test_a_second_restore_takes_over_the_archive_from_one_that_never_start
 
 
 @pytest.mark.full
-async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_promotion(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_to_before_a_promotion_stops_the_backups_of_the_promoted_cluster(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "source") as site:
         await fill(bucket, site, 1)
         create_mirror_data(site, tmp_path / "mirror")
@@ -308,7 +312,7 @@ async def test_the_snapshots_of_a_former_archive_are_kept_for_their_retention_pe
         assert snapshots(site) == new_backups
 
 
-async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_destroyed(
+async def test_destroy_is_refused_if_the_volume_is_mounted_during_backup_removal(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -366,7 +370,7 @@ async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
         assert slow.hits == 1
 
 
-async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
+async def test_retries_of_a_failing_first_base_upload_do_not_create_more_timelines(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Timeline records are never deleted and their numbers have only six digits, so retries must not use them up."""
@@ -396,7 +400,7 @@ async def test_a_failed_pruning_is_reported_and_repeated_without_another_base(
         assert (len(before), bucket.archive.bases()) == (3, before[1:])
 
 
-async def test_a_rehearsal_reports_a_fatal_bucket_policy_but_only_damage_adds_a_base(
+async def test_a_failed_rehearsal_triggers_a_new_base_only_if_the_backup_is_damaged(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = SimpleNamespace(text="a rule deletes all objects", is_fatal=True, is_unknown=False)
@@ -486,7 +490,9 @@ async def test_a_new_recovery_key_does_not_get_into_the_former_archive(
     assert not await has_key(former, new_key)
 
 
-async def test_a_restore_keeps_the_data_of_another_archive_in_the_ownership_record(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_protects_the_data_of_another_archive_that_the_ownership_record_names(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     other = Bucket(tmp_path / "other")
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
@@ -503,7 +509,9 @@ async def test_a_restore_keeps_the_data_of_another_archive_in_the_ownership_reco
 
 
 @pytest.mark.full
-async def test_a_cluster_restored_from_an_archive_without_its_record_continues_it(bucket: Bucket, tmp_path: Path) -> None:
+async def test_backups_continue_after_a_restore_from_an_archive_that_lacks_the_cluster_record(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
     shutil.rmtree(bucket.path / "_backups" / "clusters")

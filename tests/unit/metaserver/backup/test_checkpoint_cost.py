@@ -232,7 +232,7 @@ async def test_a_backup_keeps_and_restores_only_live_files(
     await asyncio.to_thread(loaded_data.require_data, url, job.site.admin)  # fsck
 
 
-async def test_backups_keep_nothing_while_the_root_is_excluded(job: Job) -> None:
+async def test_backups_retain_no_data_while_the_volume_root_is_excluded(job: Job) -> None:
     """Regression: such backups restored an empty volume, but still kept its data."""
     for name, flags in (("before", 0), ("excluded", NODUMP), ("after", 0)):
         await job.set_flags("", flags)
@@ -282,7 +282,9 @@ async def test_a_log_file_with_many_extents_does_not_hide_checkpoint_overhead(
     assert await job.overheads() == [(b"/run", 6, 0, 1)]
 
 
-async def test_the_reads_of_the_overhead_survey_do_not_grow_with_the_volume(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_cost_of_measuring_trash_and_snapshot_overhead_does_not_grow_with_the_volume(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(overhead, "SAMPLE_MAX", 16)
     counts = []
     for name in range(20):

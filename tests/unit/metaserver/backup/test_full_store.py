@@ -122,7 +122,7 @@ async def test_a_backup_whose_description_fails_to_upload_keeps_no_data(
 
 
 @pytest.mark.full
-async def test_a_full_backup_store_holds_deletions_unless_the_data_store_is_full_too(
+async def test_deletions_wait_for_a_full_backup_store_unless_the_data_store_is_full_too(
     bucket: Bucket, tmp_path: Path, refused: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.metaserver.leader.held_deletions.USUAL_LAG_S", 0)
@@ -205,7 +205,9 @@ async def test_a_restore_does_not_follow_references_to_other_buckets(bucket: Buc
 
 
 @pytest.mark.full
-async def test_a_restore_does_not_name_an_intact_file_whose_old_version_is_gone(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_restore_does_not_report_a_file_as_damaged_if_only_an_old_version_is_missing(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     """Missing old versions are common with --until, because backups have expired since.
 
     If the restore named the file, the user would remove it.

@@ -146,7 +146,7 @@ def test_no_single_fault_in_a_generated_archive_restores_a_wrong_state(budget: B
                     assert restored == state, f"{target} does not need {key}"
 
 
-def test_losing_an_idle_timelines_only_base_does_not_restore_an_older_timeline() -> None:
+def test_a_restore_does_not_fall_back_to_an_older_timeline_if_the_only_base_is_lost() -> None:
     history = History(1)
     history.restore()
     store = history.archive.store

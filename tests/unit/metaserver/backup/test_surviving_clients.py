@@ -106,7 +106,7 @@ async def end_session(site: Harness, client: Client) -> None:
     await until(lambda: client.meta.session_id not in (0, session.id))
 
 
-async def test_a_writer_that_has_lost_nothing_outlives_its_session(tmp_path: Path, bucket: Bucket) -> None:
+async def test_a_writer_continues_after_its_session_ends_if_no_data_was_lost(tmp_path: Path, bucket: Bucket) -> None:
     async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
         writer, other = await connect(site, clients), await connect(site, clients)
         await store(log := await open_file(writer, b"log"), 0, b"one")

@@ -158,7 +158,7 @@ def test_random_changelog_operations_match_the_model(budget: Budget) -> None:
     budget.run_machine(ChangelogMachine, steps=25)
 
 
-def test_reading_with_a_wrong_digest_raises_other_history() -> None:
+def test_reading_the_changelog_with_a_wrong_digest_is_refused() -> None:
     node = Node()
     for number in range(5):
         node.apply(b"%d" % number)
@@ -258,7 +258,7 @@ class HeadsOnly(FaultyDisk):
         super().write_durable(fd, data, offset)
 
 
-def test_records_are_dropped_if_the_disk_has_room_only_for_a_file_header() -> None:
+def test_changelog_records_are_dropped_if_only_a_file_header_fits_on_the_disk() -> None:
     node = Node(HeadsOnly())
     node.apply(b"x" * 100)
     node.checkpoint()

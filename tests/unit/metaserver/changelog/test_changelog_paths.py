@@ -181,7 +181,7 @@ async def test_paths_do_not_depend_on_which_changes_share_an_entry(steps: Any) -
     assert [(change.path, change.new_path) for change in await joined.read_changes(start)] == list(apart.paths.values())
 
 
-async def test_the_path_of_a_step_reflects_earlier_steps_of_the_same_run() -> None:
+async def test_changelog_paths_reflect_earlier_renames_in_the_same_run() -> None:
     """This happens after `mv logs old; mkdir logs`, if a program is still working in the old directory."""
     state = LoggedState()
     root, logs = state.volume.root, state.change(mkdir=meta_pb2.MkDir(parent=state.volume.root, name=b"logs")).inode.ino
@@ -270,7 +270,7 @@ async def test_operations_that_changed_nothing_are_marked() -> None:
     assert [change.op for change in await state.read_changes(start, done=True)] == ["create"]
 
 
-async def test_changes_never_include_file_contents_or_secrets() -> None:
+async def test_reported_changelog_changes_include_no_file_contents_or_secrets() -> None:
     state = LoggedState()
     inode = state.change(create=meta_pb2.Create(parent=state.volume.root, name=b"f", mode=0o644)).inode
     assert inode is not None

@@ -107,7 +107,7 @@ async def test_an_abandoned_volume_name_reservation_is_released(tmp_path: Path, 
 
 
 @pytest.mark.full
-async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
+async def test_a_new_leader_of_the_first_raft_group_counts_the_groups_inodes_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leaders_catalog, "SURVEY_S", 1000)
@@ -145,7 +145,7 @@ async def test_a_retried_name_release_leaves_no_stale_catalog_entry(tmp_path: Pa
 
 @pytest.mark.full
 @pytest.mark.parametrize("arrives", [True, False])
-async def test_after_a_name_release_times_out_the_catalog_copy_matches_the_first_group(
+async def test_a_catalog_copy_stays_correct_when_releasing_a_volume_name_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrives: bool
 ) -> None:
     async with groups(tmp_path, 2) as cluster:

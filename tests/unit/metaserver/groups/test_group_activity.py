@@ -86,7 +86,7 @@ def test_a_query_of_all_groups_times_out_on_a_hanging_group() -> None:
     assert (answers.value, list(answers.missing)) == ({1: True}, [2])
 
 
-def test_health_reports_a_dead_machine_once_and_a_leaderless_group_first() -> None:
+def test_health_merges_a_problem_shared_by_groups_and_lists_a_leaderless_group_first() -> None:
     fakes = [FakeCluster.of("n1", "n2", "n3", leader=leader) for leader in ("n1", "n2", "")]
     for fake in fakes:
         fake.silent.add("n3")

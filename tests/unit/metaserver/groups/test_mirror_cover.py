@@ -81,7 +81,7 @@ async def test_a_source_with_a_partial_mirror_refuses_a_second_group(tmp_path: P
             await cluster.add()
 
 
-def test_best_cover_picks_the_least_lagging_mirror_with_all_of_a_volumes_data() -> None:
+def test_the_best_mirror_of_a_volume_is_the_least_lagging_one_with_all_the_data() -> None:
     mirrors = (
         KnownMirror(cluster="shares the store"),
         KnownMirror(cluster="still copies", own_store=True),

@@ -122,7 +122,7 @@ def refuse_copies(s3: StrictS3, part: str) -> None:
 
 
 @pytest.mark.full
-async def test_a_copy_of_archived_data_can_be_read_and_a_clone_warns(
+async def test_copying_archived_data_writes_new_objects_and_cloning_it_warns(
     tmp_path: Path, s3: StrictS3, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, s3) as site:
@@ -344,7 +344,7 @@ async def hanging_move(site: Site, s3: StrictS3, part: str, monkeypatch: pytest.
 
 
 @pytest.mark.full
-async def test_a_store_that_hangs_during_a_move_delays_only_the_recall(
+async def test_a_hanging_storage_class_move_delays_the_recall_but_not_new_writes(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.bucket.restores_at_once = True
@@ -359,7 +359,7 @@ async def test_a_store_that_hangs_during_a_move_delays_only_the_recall(
 
 
 @pytest.mark.full
-async def test_a_server_stops_while_its_move_hangs_and_a_recall_finds_the_late_copy(
+async def test_a_recall_finds_an_object_whose_archiving_finished_after_a_server_restart(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3.bucket.restores_at_once = True
@@ -432,7 +432,7 @@ async def test_savings_use_the_compressed_size_which_is_fetched_only_once(tmp_pa
 
 
 @pytest.mark.parametrize("step", ["Mover.plan", "MovePlan.objection"])
-async def test_a_policy_reports_damage_without_file_names_until_it_is_replaced(
+async def test_a_policy_reports_metadata_damage_without_revealing_file_names(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     def damaged(*_: object) -> None:

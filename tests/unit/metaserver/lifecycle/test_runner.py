@@ -203,7 +203,7 @@ async def test_a_policy_skips_files_whose_leaseholder_is_unreachable(both, only_
 
 
 @pytest.mark.full
-async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(both):
+async def test_a_new_policy_is_visible_to_mounts_and_is_deleted_by_a_leased_rmdir(both):
     await both.one.mkdir("d/e")
     before = await both.two.find("d/e")
     await set_policy(both.harness, b"d/e", "exempt")

@@ -128,7 +128,7 @@ async def test_an_acl_is_sorted_masked_enforced_and_inherited(meta: MetaCalls) -
     await refused(meta.Create("d/g", caller=ALICE), errno.EACCES)
 
 
-async def test_the_callers_permissions_are_checked(meta: MetaCalls) -> None:
+async def test_meta_calls_check_the_callers_permissions(meta: MetaCalls) -> None:
     await meta.MkDir("unsearchable", mode="754")
     await meta.MkDir("unsearchable/open", mode="777")
     await meta.MkDir("private", mode="700")

@@ -88,7 +88,7 @@ async def test_a_token_can_use_a_writable_grant_inside_a_read_only_one(site: Sit
         await refused(token.Create("teammate/g"), errno.EROFS)
 
 
-async def test_a_retry_with_a_removed_inode_runs_under_the_grant_of_its_other_path(site: Site) -> None:
+async def test_a_retried_rename_uses_the_grant_of_its_target_if_the_source_directory_is_gone(site: Site) -> None:
     await site.grant("team", path=b"team")
     await site.grant("team", path=b"teammate")
     async with meta_calls(site.client("team")) as team:
@@ -146,7 +146,7 @@ async def test_each_file_is_accessed_under_the_grant_that_covers_it(site: Site, 
         assert await team.SetAttr(inode=writable, mode="600", request_id="1") == first
 
 
-async def test_a_replaced_directory_and_a_revocation_apply_at_once(site: Site, meta: MetaCalls) -> None:
+async def test_meta_calls_notice_a_replaced_directory_or_revoked_grant_immediately(site: Site, meta: MetaCalls) -> None:
     await site.grant("team", path=b"team")
     async with meta_calls(site.client("team")) as team:
         assert await team.names("team") == ["f"]

@@ -97,7 +97,7 @@ async def test_a_retry_waits_until_no_mount_shows_the_old_state(site: Site, meta
     assert await retry == await first
 
 
-async def test_a_retry_waits_for_the_mounts_of_the_previous_leader(
+async def test_a_retried_meta_call_after_a_failover_waits_for_mounts_that_have_not_reconnected(
     site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "LEASE_S", 3600)

@@ -146,7 +146,7 @@ async def test_a_mirror_does_not_take_over_after_the_source_has_reclaimed_owners
         assert not (await (await east.peer()).create(b"f")).errno
 
 
-async def test_a_takeover_logged_after_the_source_reclaimed_ownership_is_fenced(tmp_path, monkeypatch):
+async def test_a_mirror_is_fenced_if_it_takes_over_after_the_source_reclaimed_ownership(tmp_path, monkeypatch):
     is_logging, may_log = asyncio.Event(), asyncio.Event()
 
     async def log_slowly(*arguments):
@@ -177,7 +177,7 @@ async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monke
         assert (await problems(west))["two-owners"].level == "degraded"
 
 
-async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owner(tmp_path, monkeypatch):
+async def test_a_third_site_promoted_during_a_switchover_is_informed_of_the_new_owner(tmp_path, monkeypatch):
     may_take_over = pause_calls(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
         third = changelog_pb2.StandingReply(epoch=1, cluster="third", admins="127.0.0.1:1")
@@ -252,7 +252,7 @@ async def test_an_unsafe_switchover_is_refused_without_fencing_the_source(tmp_pa
         assert succession.fence(east.server.store) is None
 
 
-async def test_a_watch_fails_instead_of_skipping_the_changes_of_the_other_site(tmp_path):
+async def test_a_changelog_watch_fails_after_a_failback_instead_of_skipping_changes(tmp_path):
     async with sites(tmp_path, "west") as (east, west), grpc.aio.insecure_channel(east.admin) as channel:
         watch = changelog_pb2_grpc.ChangelogStub(channel).Watch
         running = watch(changelog_pb2.WatchRequest(volume="vol", from_now=True), timeout=60)

@@ -189,7 +189,7 @@ async def test_promotion_makes_the_mirror_writable_and_the_source_read_only(tmp_
             await stub.Promote(changelog_pb2.PromoteRequest())
 
 
-async def test_a_planned_promotion_allows_the_source_more_than_a_lease_period(tmp_path, monkeypatch):
+async def test_a_planned_promotion_waits_longer_than_a_lease_period_for_the_source(tmp_path, monkeypatch):
     timeouts_s, call = {}, OtherCluster.call
 
     def timed(self, method, request, *timeout_s):
@@ -269,7 +269,7 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
             await until(lambda: new_owner.server.leader_state.predecessor.fenced)
 
 
-async def test_the_new_owner_retries_its_follow_request_to_a_starting_mirror(tmp_path, monkeypatch):
+async def test_promotion_retries_notifying_another_mirror_that_is_still_starting(tmp_path, monkeypatch):
     monkeypatch.setattr(promotion, "NOTIFY_RETRY_S", 0.01)
     async with serving(tmp_path / "home") as source:
         for count, name in enumerate(("two", "one"), 1):  # in this order, so that the new owner is not behind
@@ -549,7 +549,7 @@ async def test_a_mirror_reports_that_its_source_is_silent(tmp_path, monkeypatch)
         await until(lambda: "silent for too long" in copy.server.leader_state.follower.source_report.trouble)
 
 
-async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
+async def test_a_mirror_ahead_of_its_restored_source_stops_following_and_reporting_progress(tmp_path, monkeypatch):
     """Following or reporting would suggest that the mirror is up to date, although it receives none of the new changes."""
     monkeypatch.setattr(progress_reports, "REPORT_S", 0.01)
     async with serving(tmp_path / "home"):

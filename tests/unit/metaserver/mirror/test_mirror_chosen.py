@@ -169,7 +169,7 @@ def test_slices_kept_only_by_a_snapshot_of_the_chosen_directory_are_copied(way_i
     assert site.copied == site.listed() == {3}
 
 
-def test_a_file_is_copied_only_once_it_is_moved_into_the_chosen_directory() -> None:
+def test_a_mirror_copies_a_file_only_after_the_file_is_moved_into_a_selected_directory() -> None:
     site = Site()
     root = site.world.root
     file, other = (site.create(e.Create(root, name, 0o644, 0, True, ROOT)) for name in (b"f", b"other"))
@@ -209,7 +209,7 @@ def test_a_selection_is_parsed_into_volumes_and_directories() -> None:
         directories(("two/dir",))
 
 
-def test_nameless_and_missing_inodes_are_not_in_the_chosen_directory() -> None:
+def test_the_directory_selection_of_a_mirror_excludes_nameless_and_missing_inodes() -> None:
     site = Site()
     selection = Chosen(site.world.txn, (f"vol/{site.chosen}",))
     assert selection.has_directory(site.chosen)
@@ -232,7 +232,7 @@ def test_a_pack_is_copied_once_if_any_of_its_files_is_chosen() -> None:
     assert (arrivals.slices, arrivals.sizes) == ([7, 8], [SIZE, 3])
 
 
-def test_a_run_reports_only_the_slices_of_chosen_files() -> None:
+def test_a_mirror_copies_only_the_slices_that_a_run_creates_in_selected_directories() -> None:
     site = Site()
     first = site.world.do(e.AllocateIds(e.INODE_IDS, 3)).first
     places = enumerate(zip((site.world.root, site.chosen, site.chosen), NAMES, strict=True))

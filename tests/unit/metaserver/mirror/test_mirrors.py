@@ -115,7 +115,7 @@ async def test_mirror_positions_are_logged_periodically_and_not_while_idle():
     assert source.notes <= before + 4
 
 
-async def test_a_new_leader_keeps_the_retention_of_its_predecessor():
+async def test_a_new_leader_keeps_retaining_the_data_that_mirrors_need():
     source = Source()
     source.write()
     await source.report_position()
@@ -130,7 +130,7 @@ async def test_a_new_leader_keeps_the_retention_of_its_predecessor():
     assert source.needed_s == source.now_s
 
 
-async def test_an_absent_mirror_loses_its_retention_until_it_catches_up():
+async def test_a_source_stops_retaining_data_for_an_absent_mirror_until_the_mirror_catches_up():
     source = Source()
     source.write()
     assert await source.report_position()
@@ -148,7 +148,7 @@ async def test_an_absent_mirror_loses_its_retention_until_it_catches_up():
     assert source.needed_s > HOUR
 
 
-async def test_a_mirror_of_an_idle_source_keeps_its_retention():
+async def test_an_idle_source_keeps_retaining_data_for_its_mirror():
     source = Source()
     source.write()
     await source.report_position()
@@ -197,7 +197,7 @@ async def test_the_changes_during_a_mirrors_first_copy_count_as_missing():
     assert source.loss_s("v") >= HOUR
 
 
-async def test_a_loaded_volume_is_covered_only_once_the_mirror_has_its_data():
+async def test_a_loaded_volume_counts_as_mirrored_only_once_the_mirror_has_its_data():
     source = Source()
     source.create("v")
     volume = source.apply(ops.BeginLoad("loaded", "{}", "dump", 10, ())).first

@@ -58,7 +58,7 @@ def admin_client(site: Site, name: str = "admin") -> Iterator[AdminClient]:
 
 
 @pytest.mark.parametrize("has_proxies", [True, False], ids=["proxy", "tunnel"])
-async def test_a_detour_resumes_a_session_and_relays_the_refusal_of_a_new_one(site: Site, monkeypatch, has_proxies) -> None:
+async def test_a_detour_resumes_an_existing_session_and_relays_attach_errors(site: Site, monkeypatch, has_proxies) -> None:
     if not has_proxies:  # as at a mirror
         monkeypatch.setattr(Leadership, "proxy", lambda *_, **__: None)
 

@@ -119,7 +119,7 @@ async def test_a_client_refused_by_a_proxy_retries_at_the_leader(site: Site, mon
     redirect.assert_not_called()  # otherwise the proxy would soon reject mounts that it can serve
 
 
-async def test_an_attach_refused_by_a_proxy_cannot_replace_the_stream_later(site: Site, monkeypatch) -> None:
+async def test_a_delayed_attach_that_a_proxy_refused_cannot_replace_the_current_stream(site: Site, monkeypatch) -> None:
     """Regression: the proxy loses its link to a frozen leader, which reads the attach later."""
     proxy, late = site.followers[0], []
 
@@ -189,7 +189,7 @@ async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 @pytest.mark.full
 @pytest.mark.parametrize("use", [stat_root, lambda meta: meta.check_lease()])
-async def test_a_resting_lease_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
+async def test_an_idle_lease_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
     async with resting(site, monkeypatch) as (meta, renewals):
         resets: list[str] = []
         meta.events.reset.subscribe(resets.append)
@@ -213,13 +213,13 @@ async def test_a_reconnect_ends_the_wait_for_a_renewal_and_drops_the_caches(site
         assert resets
 
 
-async def test_an_expired_lease_that_is_still_needed_disconnects_the_client(site: Site, monkeypatch) -> None:
+async def test_a_client_disconnects_if_its_lease_expires_while_still_needed(site: Site, monkeypatch) -> None:
     async with resting(site, monkeypatch) as (meta, _):
         meta.events.needs_lease.subscribe(lambda: True)
         assert (meta.check_lease(), meta.connected) == (None, False)
 
 
-async def test_a_file_opened_after_a_lease_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
+async def test_lease_expiry_drops_the_pages_of_a_file_opened_after_an_idle_period(site: Site, monkeypatch) -> None:
     """Access to a mapped file sends no request, so only the timer can drop its pages.
 
     The timer must therefore not keep sleeping for the long interval of a resting lease.
@@ -331,7 +331,7 @@ async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
 
 
 @pytest.mark.full
-async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
+async def test_the_leader_still_waits_for_a_mount_that_has_paused_its_lease_renewals(site: Site, monkeypatch) -> None:
     """A new leader was a proxy before, and keeps serving its thousands of mounts for minutes."""
     monkeypatch.setattr(placement, "CROWD", -1)
     async with client(site, site.leader, placement.LEADER) as meta:
@@ -342,7 +342,7 @@ async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(sit
         assert stream.awaited_until_s(now_s) > now_s
 
 
-async def test_a_lease_rest_is_limited_to_a_fraction_of_the_session_ttl(site: Site, monkeypatch) -> None:
+async def test_a_pause_in_lease_renewals_is_limited_to_a_fraction_of_the_session_ttl(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(placement, "CROWD", -1)
     monkeypatch.setattr(receiver, "_REST_S", 1000)
     monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1000)
@@ -353,7 +353,7 @@ async def test_a_lease_rest_is_limited_to_a_fraction_of_the_session_ttl(site: Si
         await until(lambda: session.last_contact_s > last_contact_s, "the next one")
 
 
-async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:
+async def test_an_idle_mount_keeps_its_proxy_connection_across_a_leader_change(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(placement, "CROWD", -1)
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
@@ -392,7 +392,7 @@ async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
         assert UseMap(site.leader.server.store, meta.attachment.volume_id).day(ino)
 
 
-async def test_a_new_stream_at_a_proxy_stamps_and_watches_the_open_files(site: Site) -> None:
+async def test_a_client_that_reconnects_to_a_proxy_detects_changes_to_its_open_files(site: Site) -> None:
     proxy = site.followers[0]
     async with client(site, proxy, proxy.listen) as meta, client(site, site.leader, "leader") as writer:
         creates = [pb.Request(create=pb.Create(parent=meta.root, name=name, mode=0o644)) for name in (b"kept", b"changed")]

@@ -82,7 +82,7 @@ async def test_a_change_waits_until_proxied_mounts_acknowledge_the_invalidation(
 
 
 @pytest.mark.full
-async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
+async def test_a_change_waits_for_a_mount_that_has_paused_its_lease_renewals(site: Site) -> None:
     proxy = site.followers[0]
     author, reader = await site.mount(site.leader), await site.mount(proxy)
     await reader.lookup(b"f")

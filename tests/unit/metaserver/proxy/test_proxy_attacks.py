@@ -138,7 +138,9 @@ async def test_files_opened_in_snapshots_count_toward_a_tenants_limit(cluster: S
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["open", "attach"])
-async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
+async def test_a_tenant_may_report_a_cached_open_of_a_file_that_is_being_moved_out_of_its_grant(
+    cluster: Site, how: str
+) -> None:
     """Checks invariant L6. The file is already outside the tenant's grant when the open is reported."""
     author, proxy = await cluster.mount(cluster.leader), cluster.followers[0]
     inside = await author.mkdir(b"inside")
@@ -214,7 +216,7 @@ async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(clust
 
 
 @pytest.mark.full
-async def test_even_a_brief_link_resets_the_time_limit_for_serving_snapshots(cluster: Site) -> None:
+async def test_a_brief_link_to_the_leader_resets_how_long_a_proxy_may_serve_snapshots(cluster: Site) -> None:
     proxy = cluster.followers[0]
     await cluster.mount(proxy)  # the proxy has a link now
     proxied, outdated = state_of(proxy)._proxied, list[bool]()
@@ -322,7 +324,7 @@ async def test_a_seq_too_large_for_the_link_is_refused(cluster: Site) -> None:
     assert (await author.ask([create], acked_seq=(1 << 63) - 1))[0].errno == errno.EINVAL
 
 
-async def test_a_cached_open_is_presumed_again_when_its_file_loses_another_name(cluster: Site) -> None:
+async def test_the_leader_presumes_a_cached_open_again_at_an_unlink_after_a_rename(cluster: Site) -> None:
     """Checks invariant L6. The open that the leader presumed at the rename has expired by the time of the unlink."""
     author, reader = await cluster.mount(cluster.leader), await cluster.mount(cluster.followers[0])
     file, open_table = ino_of(await author.create(b"f")), cluster.leader.server.leader_state.tables.open_files
@@ -336,7 +338,7 @@ async def test_a_cached_open_is_presumed_again_when_its_file_loses_another_name(
     assert open_table.may_be_open(reader.attached.session, file)
 
 
-async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(cluster: Site) -> None:
+async def test_a_snapshot_session_opened_without_a_leader_reads_only_its_snapshot(cluster: Site) -> None:
     [file] = await snapshot(cluster)
     proxy = cluster.followers[0]
     await cluster.mount(proxy, subdir=b"d@s")
@@ -431,7 +433,7 @@ async def test_an_attach_waits_for_its_turn_on_a_congested_link(cluster: Site) -
     await attaching
 
 
-async def test_the_end_of_a_shed_stream_reaches_the_proxy_over_a_congested_link(cluster: Site) -> None:
+async def test_a_proxied_mount_learns_why_its_stream_ended_even_if_queued_frames_are_dropped(cluster: Site) -> None:
     mount, leader = await cluster.mount(cluster.followers[0]), cluster.leader.server.leader_state
     session, links = leader.sessions.get(mount.attached.session), tuple(leader.downlinks.links)
     stream = session.stream
@@ -487,7 +489,9 @@ async def test_mounts_reattach_at_the_configured_rate_after_a_failover(monkeypat
 
 
 @pytest.mark.parametrize(("mounts", "first_s"), [(1, 3), (3000, 6), (30_000, 8)])
-async def test_idle_mounts_start_to_reattach_later_the_more_of_them_a_proxy_has(monkeypatch, mounts: int, first_s: int) -> None:
+async def test_a_proxy_with_more_idle_mounts_waits_longer_before_reattaching_them(
+    monkeypatch, mounts: int, first_s: int
+) -> None:
     """Regression: early reattaches competed for the CPU while all programs waited. The link here is usable after 2 s."""
     monkeypatch.setattr(proxied_sessions, "_POLL_S", 0)
     proxy_uplink, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []

@@ -29,7 +29,7 @@ def at_follower(site: Site, path=""):
     return bearer(site.followers[0].admin, site.leader.data.parent / "certs", site.volume, path)
 
 
-async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(site: Site, monkeypatch) -> None:
+async def test_calls_relayed_by_a_follower_share_one_channel_and_keep_the_tokens_limits(site: Site, monkeypatch) -> None:
     opened, open_channel = [], relay.open_channel
     monkeypatch.setattr(relay, "open_channel", lambda *args: opened.append(args) or open_channel(*args))
     await (await site.mount(site.leader)).mkdir(b"a")
@@ -58,7 +58,7 @@ async def require_confined(admin: AdminConnection, call: AdminConnection, volume
     assert not (await admin.ok("Meta.ReadDir", volume=volume, inode=outside)).entries
 
 
-async def test_meta_works_through_a_follower_until_the_token_is_revoked(site: Site) -> None:
+async def test_a_follower_relays_meta_calls_until_the_token_is_revoked(site: Site) -> None:
     async with (
         admin_connection(site.followers[1].harness) as admin,
         at_follower(site, "a") as call,
@@ -80,7 +80,7 @@ async def test_relay_hops_are_limited_and_a_clients_hop_count_is_ignored(site: S
 
 
 @pytest.mark.full
-async def test_a_token_stays_confined_over_the_longest_route(site: Site, monkeypatch) -> None:
+async def test_a_token_stays_confined_when_its_call_is_relayed_over_the_maximum_hops(site: Site, monkeypatch) -> None:
     first, second = site.followers
     for node, target in ((first, second), (second, first)):
         gate = node.server.ports._gate

@@ -67,7 +67,9 @@ def lose_node(meta: MetaClient) -> None:
     meta.receiver._stream._transport.abort()
 
 
-async def test_a_mount_leaves_a_dead_node_without_a_new_connection(site: Site, meta: MetaClient, monkeypatch) -> None:
+async def test_a_mount_fails_over_to_its_standby_connection_when_its_node_dies(
+    site: Site, meta: MetaClient, monkeypatch
+) -> None:
     session = meta.session_id
     monkeypatch.setattr(ClientStream, "connect", None)
     lose_node(meta)
@@ -122,7 +124,7 @@ async def test_a_standby_needs_the_secret_and_replaces_the_earlier_one(site: Sit
 
 
 @pytest.mark.parametrize("sent", [PING, framed(bytes(1 << 20))[:-1]], ids=["another frame", "most of a large frame"])
-async def test_a_standby_that_sends_other_frames_or_too_much_is_closed(
+async def test_a_standby_connection_is_closed_on_unexpected_frames_or_too_much_data(
     site: Site, meta: MetaClient, monkeypatch, sent: bytes
 ) -> None:
     monkeypatch.setattr(port_of(site), "limits", replace(port_of(site).limits, opening_bytes=1 << 19))

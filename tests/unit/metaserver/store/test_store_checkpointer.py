@@ -126,7 +126,7 @@ async def test_no_checkpoint_is_written_if_nothing_has_changed(rig: Rig) -> None
 
 
 @pytest.mark.parametrize(("bounds", "keys", "size"), [({"soft_keys": 5}, 6, 10), ({"soft_bytes": 50_000}, 1, 50_001)])
-async def test_a_soft_bound_starts_a_checkpoint_without_the_timer(
+async def test_reaching_a_soft_limit_starts_a_checkpoint_before_the_timer_fires(
     rig: Rig, bounds: dict[str, int], keys: int, size: int
 ) -> None:
     checkpointer = rig.checkpointer(**bounds)
@@ -238,7 +238,7 @@ async def test_above_the_hard_bound_operations_wait_for_a_checkpoint(rig: Rig) -
     await checkpointer.close()
 
 
-async def test_above_the_hard_bound_a_full_disk_raises_instead_of_blocking(rig: Rig) -> None:
+async def test_the_checkpointer_raises_at_its_hard_limit_if_the_disk_is_full(rig: Rig) -> None:
     checkpointer = rig.checkpointer(hard_bytes=5000)
     checkpointer.start()
     rig.disk.error = StoreFull("no space")
@@ -251,7 +251,7 @@ async def test_above_the_hard_bound_a_full_disk_raises_instead_of_blocking(rig: 
 
 
 @pytest.mark.parametrize("error", [StoreError("input/output error"), ZeroDivisionError("a bug")])
-async def test_a_failure_other_than_a_full_disk_is_final_and_reported_once(rig: Rig, error: Exception) -> None:
+async def test_a_checkpoint_error_other_than_a_full_disk_is_fatal_and_reported_once(rig: Rig, error: Exception) -> None:
     checkpointer = rig.checkpointer(hard_keys=1)
     checkpointer.start()
     rig.disk.error = error

@@ -124,7 +124,7 @@ def test_the_digest_is_independent_of_freezes_checkpoints_and_restarts(
 
 
 @pytest.mark.parametrize("kind", ["memory", "layered"])
-def test_skip_advances_the_index_without_changing_the_digest(tmp_path: Path, kind: str) -> None:
+def test_skipping_entries_advances_the_applied_index_without_changing_the_digest(tmp_path: Path, kind: str) -> None:
     store = MemoryStore() if kind == "memory" else LayeredStore.open(tmp_path)
     before = play(store, BASE)
     store.skip(5)

@@ -100,7 +100,7 @@ def test_a_newer_store_format_is_refused(filled: Path) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("pages", [2, 3, 10, 200, -3])
-def test_a_truncated_file_is_refused_and_does_not_kill_the_process(filled: Path, pages: int) -> None:
+def test_a_truncated_lmdb_file_is_refused_without_crashing_the_process(filled: Path, pages: int) -> None:
     size = (filled / "data.mdb").stat().st_size
     os.truncate(filled / "data.mdb", pages * 4096 if pages > 0 else size + pages * 4096)
     for verify in (False, True):
@@ -108,7 +108,7 @@ def test_a_truncated_file_is_refused_and_does_not_kill_the_process(filled: Path,
             LmdbStore.open(filled, verify=verify)
 
 
-def test_a_checkpoint_is_rolled_back_only_if_entirely_lost_and_a_log_exists(filled: Path) -> None:
+def test_a_truncated_checkpoint_is_rolled_back_only_if_wholly_lost_and_a_log_exists(filled: Path) -> None:
     size = (filled / "data.mdb").stat().st_size
     for index in (8, 9):  # with either of LMDB's two headers
         store = LmdbStore.open(filled)
@@ -178,7 +178,7 @@ def test_a_half_created_store_is_discarded_at_the_next_open(tmp_path: Path) -> N
 
 
 @pytest.mark.full
-def test_a_second_open_is_refused_and_names_the_owning_process(tmp_path: Path) -> None:
+def test_opening_an_lmdb_store_twice_fails_and_names_the_process_that_holds_it(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path)
     with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
         LmdbStore.open(tmp_path)
@@ -209,7 +209,7 @@ def test_an_unreadable_store_raises_store_denied(filled: Path) -> None:
     assert other.stderr.strip().rpartition("\n")[2].startswith("keelfs.metaserver.store.errors.StoreDenied:"), other.stderr
 
 
-def test_a_full_map_loses_nothing_and_checkpoints_resume_after_it_grows(tmp_path: Path) -> None:
+def test_checkpoints_resume_without_loss_after_a_full_lmdb_map_is_enlarged(tmp_path: Path) -> None:
     store = LayeredStore(disk := LmdbStore.open(tmp_path, map_bytes=1 << 20))
     model: dict[bytes, bytes] = {}
     for index in range(1, 100):
@@ -286,7 +286,7 @@ def small_disk(tmp_path: Path, kind: str) -> Iterator[Path]:
 @pytest.mark.full
 @pytest.mark.needs("namespaces")
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
-def test_a_full_disk_loses_nothing_and_freed_space_is_used(tmp_path: Path, kind: str) -> None:
+def test_a_checkpoint_that_fails_on_a_full_disk_succeeds_once_space_is_freed(tmp_path: Path, kind: str) -> None:
     with small_disk(tmp_path, kind) as disk:
         ballast = disk / "ballast"
         ballast.write_bytes(bytes(3 << 20))

@@ -199,7 +199,7 @@ def test_writes_during_a_checkpoint_are_seen_and_kept_for_the_next(tmp_path: Pat
     reopened.close()
 
 
-def test_a_saved_reference_to_put_stays_valid_across_a_checkpoint(tmp_path: Path) -> None:
+def test_the_bound_put_method_of_a_store_stays_valid_across_a_checkpoint(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     put = store.put
     put(b"Ia", b"1")
@@ -262,7 +262,7 @@ def test_dirty_bytes_track_the_data_in_the_memory_layers(tmp_path: Path) -> None
     store.close()
 
 
-def test_an_advanced_index_alone_makes_the_store_dirty(tmp_path: Path) -> None:
+def test_applying_an_entry_without_writes_makes_the_store_dirty(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path)
     store.mark_applied(9)
     assert not store.is_clean
@@ -271,7 +271,7 @@ def test_an_advanced_index_alone_makes_the_store_dirty(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_layer_scan_does_not_depend_on_when_it_was_sorted() -> None:
+def test_overlay_scans_stay_sorted_when_interleaved_with_writes() -> None:
     rng = random.Random(4)
     layer, model = Overlay(), {}
     for step in range(3000):
@@ -286,7 +286,7 @@ def test_a_layer_scan_does_not_depend_on_when_it_was_sorted() -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [0, 1, RUN_KEYS, RUN_KEYS + 1, 5000, 70_000])
-def test_sorted_runs_yields_all_keys_in_order_in_bounded_runs(count: int) -> None:
+def test_sorting_yields_all_keys_in_order_in_batches_of_bounded_size(count: int) -> None:
     rng = random.Random(count)
     keys = {rng.randbytes(rng.choice([3, 4, 20])) for _ in range(count)}
     runs = list(sorted_runs(keys))

@@ -105,13 +105,13 @@ def test_an_incoming_state_with_large_values_survives_reopening(old: LayeredStor
     reopened.close()
 
 
-def test_an_incoming_state_is_written_with_full_pages(old: LayeredStore) -> None:
+def test_an_installed_state_is_packed_densely_into_lmdb_pages(old: LayeredStore) -> None:
     pairs = {b"E" + n.to_bytes(8, "big"): bytes(60) for n in range(30_000)}
     replace_state(old, pairs)
     assert old.stat().used_bytes < 1.25 * sum(len(k) + len(v) + 10 for k, v in pairs.items())
 
 
-def test_replacement_steps_out_of_order_are_refused(old: LayeredStore) -> None:
+def test_state_replacement_refuses_steps_that_are_out_of_order(old: LayeredStore) -> None:
     incoming = old.receive(NEW_INDEX, NEW_DIGEST)
     with pytest.raises(RuntimeError, match="not finished"):
         old.adopt(incoming)
@@ -143,7 +143,7 @@ def test_the_store_stays_locked_throughout_a_replacement(old: LayeredStore, tmp_
 
 
 @pytest.mark.full
-def test_an_external_reader_keeps_its_view_and_does_not_disturb_a_replacement(old: LayeredStore, tmp_path: Path) -> None:
+def test_an_external_lmdb_reader_keeps_its_view_while_the_state_is_replaced(old: LayeredStore, tmp_path: Path) -> None:
     """LMDB's reader table belongs to the old file. The new file must not inherit its transaction numbers."""
     script = (
         "import sys; from pathlib import Path; from keelfs.metaserver.store.lmdb_store import LmdbStore\n"
@@ -286,7 +286,7 @@ def test_an_error_before_the_rename_leaves_the_old_state_usable(
     assert dict(old.full_scan()) == NEW
 
 
-def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> None:
+def test_a_state_replacement_that_runs_out_of_space_keeps_the_old_state_and_cleans_up(tmp_path: Path) -> None:
     store = LayeredStore.open(tmp_path / "state", map_bytes=1 << 20)
     fill(store, {b"Ia": b"1"}, 5)
     store.checkpoint()
@@ -298,7 +298,7 @@ def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> 
 
 
 @pytest.mark.needs("namespaces")
-def test_a_replacement_on_a_full_disk_keeps_the_old_state_and_frees_its_space(tmp_path: Path) -> None:
+def test_replacing_the_state_on_a_full_disk_keeps_the_old_state_and_leaks_no_space(tmp_path: Path) -> None:
     point = tmp_path / "disk"
     point.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(point)], check=True)

@@ -78,7 +78,7 @@ def test_credentials_are_reloaded_after_the_store_refuses_them(
 
 @pytest.mark.full
 @pytest.mark.parametrize("location", ["in the environment", "in a named file", "in a profile", "in a Secret"])
-def test_the_refused_keys_error_names_a_file_that_is_reloaded_at_runtime(
+def test_refused_store_keys_can_be_replaced_at_runtime_in_the_file_named_by_the_error(
     fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, location: str
 ) -> None:
     def from_secret(key: str) -> None:
@@ -169,7 +169,7 @@ def test_an_azure_secret_is_read_from_the_keys_file(fake: FakeStore, tmp_path: P
             assert bucket.login()[1] == {"token": f"t-c-{used}"}
 
 
-async def test_a_server_signs_with_new_keys_and_a_mount_waits_for_them(
+async def test_a_refused_presigned_upload_can_be_retried_once_the_server_has_new_keys(
     fake: FakeStore, rotate: Callable[[str], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bucket_keys, "_KEYS_S", 0.0)
@@ -282,7 +282,7 @@ def test_a_tenants_google_key_cannot_redirect_requests(fake: FakeStore) -> None:
     assert fake.tokens == 1
 
 
-async def test_a_mirror_presigns_checked_copies_only_for_the_sources_store(fake: FakeStore) -> None:
+async def test_a_mirror_presigns_only_the_source_store_for_slices_that_the_leader_checks(fake: FakeStore) -> None:
     stores = {name: f"s3://{name.replace('_', '-')}?endpoint={fake.endpoint}" for name in ("store", "near_store")}
     volume = bucket_keys.BucketKeys().of_volume("v", json.dumps(stores), "cluster")
     with mock.patch.object(volume, "_require_writable"):

@@ -143,7 +143,7 @@ def test_an_http_proxys_response_is_not_mistaken_for_a_store_response(
             assert failure(call).transient
 
 
-def test_a_store_without_etags_causes_only_the_first_upload_to_be_repeated(store: CloudStore, fake: FakeStore) -> None:
+def test_only_the_first_upload_is_repeated_if_the_store_returns_no_etags(store: CloudStore, fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"data" * (call.command == "HEAD"))
     for key in "abc":
         store.put(key, [b"data"])
@@ -464,7 +464,7 @@ def test_an_upload_needs_a_head_request_only_if_its_etag_is_not_the_md5(store: C
     assert [request[:3] for request in fake.seen] == [("PUT", "y", True), ("PUT", "y", True), ("HEAD", "y", True)]
 
 
-def test_a_login_page_does_not_confirm_an_upload(fake: FakeStore, connect: Connect) -> None:
+def test_an_upload_fails_if_it_is_redirected_to_a_login_page(fake: FakeStore, connect: Connect) -> None:
     store = connect(f"s3://bucket?endpoint={fake.endpoint}")
     for key in "ab":
         store.put(key, [b"data"])

@@ -58,7 +58,7 @@ def test_https_to_a_plain_http_server_suggests_the_right_scheme(
         ("&kms_key=gone", 404, b"<Code>kms:KeyNotFound</Code>", "accepts the URL's sse and kms_key", ExitCode.FAILURE),
     ],
 )
-def test_the_store_check_of_format_explains_common_mistakes(
+def test_keelfs_format_explains_common_store_configuration_mistakes(
     fake: FakeStore, options: str, status: int, body: bytes, advice: str, exit_code: int
 ) -> None:
     fake.fault = lambda call: call.reply(status if call.key else 200, body)

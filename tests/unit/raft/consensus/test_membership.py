@@ -125,7 +125,7 @@ def test_e1_only_one_membership_change_may_be_pending() -> None:
     assert "n5" in lab.node.members
 
 
-def test_4_1_erratum_no_change_before_an_entry_of_the_term_is_committed() -> None:
+def test_4_1_erratum_a_leader_must_commit_in_its_term_before_changing_membership() -> None:
     """Ongaro's erratum: without this rule, two leaders can each commit a change that the other does not know of."""
     lab = Lab(1)
     lab.elect()
@@ -231,7 +231,7 @@ def test_all_voters_are_asked_at_once_to_confirm_a_change() -> None:
     assert [lab.last(Append, name).round for name in ("n2", "n3")] == [1, 1]
 
 
-def test_a_change_awaiting_confirmation_blocks_another_change() -> None:
+def test_a_membership_change_is_refused_while_another_is_pending() -> None:
     lab = leading(1)
     lab.node.change(remove("n2"), "first")
     lab.node.change(add("n4"), "second")

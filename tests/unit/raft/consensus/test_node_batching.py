@@ -33,7 +33,9 @@ def wait(lab: Lab, seconds: float) -> list[str]:
     ("voters", "learners", "prompt"),
     [("n1 n2 n3", "", ["n2"]), ("n1 n2 n3 n4 n5", "", ["n2", "n3"]), ("n1 n3", "n2", ["n3"]), ("n1", "n2", [])],
 )
-def test_only_a_quorum_is_sent_entries_and_reads_immediately(voters: str, learners: str, prompt: list[str]) -> None:
+def test_a_leader_sends_entries_and_read_checks_immediately_only_to_a_quorum(
+    voters: str, learners: str, prompt: list[str]
+) -> None:
     lab = leading(1, voters=voters, learners=learners)
     assert write(lab) == read(lab) == prompt
     lab.ack(*prompt)
@@ -52,7 +54,7 @@ def test_deferred_followers_get_one_message_when_the_batch_times_out() -> None:
     assert lab.last(Append, "n2").commit == 7
 
 
-def test_a_large_entry_or_the_first_after_a_pause_goes_to_all_followers() -> None:
+def test_an_entry_goes_to_all_followers_at_once_if_it_is_large_or_follows_a_pause() -> None:
     lab = leading(1)
     assert write(lab, bytes(Flow().batch_bytes)) == ["n2", "n3"]
     lab.now += TIMING.batch_s
@@ -60,7 +62,7 @@ def test_a_large_entry_or_the_first_after_a_pause_goes_to_all_followers() -> Non
 
 
 @pytest.mark.parametrize("ask", [write, read])
-def test_a_late_follower_is_replaced_as_the_prompt_follower(ask) -> None:
+def test_the_leader_prefers_another_follower_when_the_preferred_one_replies_late(ask) -> None:
     lab = leading(1)
     assert ask(lab) == ["n2"]
     assert wait(lab, TIMING.late_s) == ["n3"]
@@ -77,14 +79,14 @@ def test_a_follower_that_refuses_entries_counts_as_late() -> None:
     assert wait(lab, TIMING.late_s) == ["n3"]
 
 
-def test_a_disconnected_prompt_follower_is_replaced_immediately() -> None:
+def test_the_leader_prefers_another_follower_as_soon_as_the_preferred_one_disconnects() -> None:
     lab = leading(1)
     write(lab)
     lab.node.disconnected("n2")
     assert [name for name, _ in lab.flush()] == write(lab) == ["n3"]
 
 
-def test_a_confirmed_round_needs_no_further_message() -> None:
+def test_a_confirmed_read_round_needs_no_further_message() -> None:
     lab = leading(1)
     lab.ack(*read(lab))
     assert lab.node.flush_in() == inf

@@ -322,7 +322,7 @@ def test_9_6_replies_to_an_abandoned_pre_vote_are_ignored() -> None:
     assert (lab.node.term, lab.node.role) == (1, FOLLOWER)
 
 
-def test_4_2_3_with_a_live_leader_only_a_transfers_vote_request_is_answered() -> None:
+def test_4_2_3_a_follower_with_a_live_leader_votes_only_in_a_leadership_transfer() -> None:
     lab = following(1, 1)
     assert lab.receive("n3", vote_request(lab, 9)) == []
     assert saved(lab) == (1, "n2")

@@ -56,7 +56,7 @@ def test_an_image_older_than_the_start_of_the_log_is_not_offered() -> None:
     assert lab.images.request_count > 0
 
 
-def test_heartbeats_continue_during_an_image_offer_and_match_any_log() -> None:
+def test_heartbeats_during_an_image_offer_are_accepted_whatever_the_followers_log_holds() -> None:
     """Their previous index and term are (0, 0), so the follower acknowledges only what it knows to be committed."""
     lab = leader_with_trimmed_log()
     lab.images.meta = META
@@ -215,7 +215,7 @@ def test_no_image_is_made_for_a_node_that_is_silent() -> None:
 
 
 @pytest.mark.parametrize("limit", ["size", "disk"])
-def test_an_installation_that_never_ends_does_not_fill_the_leaders_disk(limit: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_stuck_image_installation_does_not_fill_the_leaders_disk(limit: str, caplog: pytest.LogCaptureFixture) -> None:
     scene = Joining(Flow(catch_up_bytes=10_000) if limit == "size" else Flow())
     scene.free_bytes = 10_000 if limit == "disk" else math.inf
     scene.finish_image()
@@ -270,7 +270,7 @@ def test_7_a_follower_pulls_piece_after_piece_and_installs_once() -> None:
     assert lab.events.indexes == [101]
 
 
-def test_a_duplicate_piece_does_not_trigger_a_second_pull() -> None:
+def test_a_duplicate_image_piece_does_not_request_the_next_piece_twice() -> None:
     lab = Lab(1)
     offered(lab)
     assert len(piece(lab, 0)) == 1
@@ -318,7 +318,7 @@ def test_a_follower_that_has_committed_the_images_index_skips_the_transfer(commi
     ("term", "sender"),
     [(3, "n2"), (4, "n3")],
 )
-def test_offers_and_pieces_are_ignored_unless_from_the_current_leader(term: int, sender: str) -> None:
+def test_state_image_messages_are_accepted_only_from_the_current_leader(term: int, sender: str) -> None:
     lab = Lab(1)
     lab.follow("n2", 4)
     if sender == "n2":
@@ -354,7 +354,7 @@ def test_an_image_overtaken_by_the_same_leaders_entries_is_not_installed() -> No
     assert lab.images.installs == []
 
 
-def test_an_installation_waits_until_delivered_entries_are_applied() -> None:
+def test_an_image_is_installed_only_after_the_delivered_entries_are_applied() -> None:
     lab = Lab(*[1] * 5)
     lab.follow("n2", 4, commit=5)
     pulls = offered(lab)
@@ -411,7 +411,7 @@ def test_after_a_failed_installation_the_old_log_is_applied_and_the_image_is_ret
     assert lab.images.installs == [META, META]
 
 
-def test_a_full_disk_during_the_log_reset_after_an_image_applies_no_old_entries() -> None:
+def test_old_entries_are_not_applied_over_an_image_if_the_log_reset_hits_a_full_disk() -> None:
     """The state already comes from the image, so no entry of the old log may reach the state machine."""
     lab = Lab(*[1] * 5)
     receive_image(lab)

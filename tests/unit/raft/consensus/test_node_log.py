@@ -398,7 +398,7 @@ def test_an_entry_that_is_too_large_is_refused() -> None:
 # -- flow control ------------------------------------------------------------------------------------------------------------
 
 
-def test_flow_messages_and_bytes_in_flight_are_bounded() -> None:
+def test_flow_control_limits_the_messages_and_bytes_in_flight() -> None:
     size = record_size(100)
     lab = leading(1, flow=Flow(append_bytes=2 * size, inflight_messages=3, inflight_bytes=100 * size))
     for number in range(20):
@@ -414,7 +414,7 @@ def test_flow_messages_and_bytes_in_flight_are_bounded() -> None:
     assert [len(append.entries) for append in lab.all(Append, "n2")] == [2, 2]
 
 
-def test_flow_an_entry_above_the_message_limit_is_sent_alone() -> None:
+def test_an_entry_above_the_message_size_limit_is_sent_alone() -> None:
     """Hazard E19: pysyncobj cannot send a command of 64 KiB."""
     lab = leading(1, flow=Flow(append_bytes=1000))
     for size in (10, 200_000, 10):
@@ -423,7 +423,7 @@ def test_flow_an_entry_above_the_message_limit_is_sent_alone() -> None:
     assert [[len(entry.payload) for entry in append.entries] for append in lab.all(Append, "n2")] == [[10], [200_000], [10]]
 
 
-def test_flow_pipelined_entries_are_not_resent() -> None:
+def test_pipelined_entries_are_not_resent() -> None:
     """Hazard E3: pysyncobj rewinds at every acknowledgment, so a pipeline sends everything twice."""
     lab = leading(1, flow=Flow(append_bytes=record_size(8)))
     for number in range(20):
@@ -435,7 +435,7 @@ def test_flow_pipelined_entries_are_not_resent() -> None:
     assert sent == list(range(3, 23))
 
 
-def test_flow_only_one_message_is_in_flight_until_the_follower_replies() -> None:
+def test_flow_control_allows_one_message_in_flight_until_the_follower_replies() -> None:
     lab = Lab(1, flow=Flow(append_bytes=record_size(8)))
     lab.elect()
     lab.sent.clear()
@@ -447,7 +447,7 @@ def test_flow_only_one_message_is_in_flight_until_the_follower_replies() -> None
     assert len(lab.all(Append, "n3")) == 5
 
 
-def test_flow_a_lost_message_is_noticed_by_the_next_heartbeat() -> None:
+def test_a_lost_append_is_detected_by_the_next_heartbeat() -> None:
     lab = leading(1)
     lab.node.propose(b"x", "token")
     lab.flush()
@@ -459,7 +459,7 @@ def test_flow_a_lost_message_is_noticed_by_the_next_heartbeat() -> None:
     assert [entry.index for entry in lab.last(Append, "n2").entries] == [3]
 
 
-def test_flow_a_message_that_the_transport_refused_is_sent_next() -> None:
+def test_an_append_that_the_transport_refused_is_sent_at_the_next_flush() -> None:
     lab = leading(1, flow=Flow(append_bytes=record_size(8)))
     for number in range(4):
         lab.node.propose(bytes(8), number)
@@ -470,7 +470,7 @@ def test_flow_a_message_that_the_transport_refused_is_sent_next() -> None:
     assert [entry.index for append in lab.all(Append, "n2") for entry in append.entries] == [3, 4, 5, 6]
 
 
-def test_flow_a_disconnected_follower_is_skipped_and_catches_up_on_reconnect() -> None:
+def test_a_disconnected_follower_is_skipped_and_catches_up_on_reconnect() -> None:
     lab = leading(1)
     lab.node.disconnected("n2")
     lab.node.propose(b"x", "token")
@@ -518,7 +518,7 @@ def test_a_follower_that_keeps_refusing_entries_is_retried_once_per_heartbeat() 
     assert lab.events.answers["token"] == 1
 
 
-def test_flow_unapplied_entries_handed_to_the_state_machine_are_bounded() -> None:
+def test_flow_control_limits_the_unapplied_entries_handed_to_the_state_machine() -> None:
     lab = leading(1, flow=Flow(handed_entries=3, handed_bytes=1 << 20))
     lab.apply_all()
     for number in range(10):

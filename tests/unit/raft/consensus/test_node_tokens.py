@@ -164,7 +164,7 @@ def check_walk(seed: int) -> None:
 
 
 @pytest.mark.budget(full_s=10)
-def test_every_token_is_answered_exactly_once(budget: Budget) -> None:
+def test_every_request_to_a_raft_node_is_answered_exactly_once(budget: Budget) -> None:
     for seed in budget.seeds(1798846750):
         check_walk(seed)
 

@@ -66,14 +66,14 @@ def test_each_pysyncobj_method_has_one_valid_table_row() -> None:
         assert all(hazard in {f"E{number}" for number in range(1, 23)} for hazard in row.hazards), row
 
 
-def test_every_method_of_syncobj_is_accounted_for() -> None:
+def test_every_syncobj_method_is_listed_as_reviewed_or_read_only() -> None:
     """Each method is either in the table or in the list of read-only methods, and neither names a nonexistent method."""
     rows = {row.attribute for row in OF_CLASS["SyncObj"]}
     assert not rows & HARMLESS
     assert methods(SyncObj) == rows | HARMLESS
 
 
-def test_the_table_matches_the_overrides_in_upstream_py() -> None:
+def test_the_table_of_pysyncobj_methods_matches_the_actual_overrides() -> None:
     for name in ("SyncObj", "Transport"):
         upstream, ours = CLASSES[name], vars(OURS[name])
         uses = {row.attribute: row.use for row in OF_CLASS[name]}
@@ -122,7 +122,7 @@ def test_the_role_constants_match_those_of_pysyncobj() -> None:
 
 
 @pytest.mark.full
-def test_exactly_the_pysyncobj_methods_marked_as_kept_run() -> None:
+def test_a_node_calls_exactly_the_pysyncobj_methods_that_are_listed_as_kept() -> None:
     """Exercise a node while a profiler records every pysyncobj function that is entered."""
     files = {pysyncobj.syncobj.__file__: "SyncObj", pysyncobj.transport.__file__: "Transport"}
     entered: set[str] = set()

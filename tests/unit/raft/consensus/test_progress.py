@@ -70,7 +70,7 @@ def test_an_acknowledgment_advances_match_and_releases_inflight_messages(
         (50, 20),  # the hint is beyond the sent entries, so `next` goes back by one
     ],
 )
-def test_a_refusal_never_moves_next_to_or_below_match(hint: int, next_: int) -> None:
+def test_the_next_index_stays_above_the_match_index_after_a_refused_append(hint: int, next_: int) -> None:
     peer = replicating()
     peer.sent(20, 100)
     peer.refused(hint, 1.0)
@@ -91,7 +91,7 @@ def test_a_repeated_refusal_at_the_same_index_pauses_sending() -> None:
     assert peer.may_send(FLOW, 0.0)
 
 
-def test_refusals_with_decreasing_hints_do_not_pause_sending() -> None:
+def test_append_rejections_with_decreasing_index_hints_do_not_pause_replication() -> None:
     peer = Progress(100, 0.0)
     for hint in (90, 70, 40, 0):
         peer.sent(peer.next, 1)

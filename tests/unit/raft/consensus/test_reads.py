@@ -38,7 +38,7 @@ def test_the_number_of_read_rounds_in_flight_is_bounded() -> None:
     assert reads.wants_round
 
 
-def test_drop_returns_all_pending_reads_once() -> None:
+def test_dropping_pending_reads_returns_each_read_once() -> None:
     reads = Reads()
     reads.waiting.append("a")
     reads.begin(1, 1)

@@ -211,7 +211,7 @@ def test_term_start_returns_the_first_index_of_an_entrys_term() -> None:
 # -- trimming ----------------------------------------------------------------------------------------------------------------
 
 
-def test_trim_always_retains_the_newest_retain_bytes() -> None:
+def test_trimming_the_log_retains_the_configured_number_of_bytes() -> None:
     raft_log = opened(FaultyDisk(), options=replace(OPTIONS, retain_bytes=3000))
     raft_log.save_vote(1, "")
     for _ in range(200):
@@ -417,7 +417,7 @@ def test_an_image_with_an_impossible_index_or_term_is_refused() -> None:
             raft_log.prepare_reset(index, term, image_members)
 
 
-def test_a_cancelled_image_leaves_no_trace() -> None:
+def test_a_cancelled_image_installation_leaves_no_trace_in_the_raft_log() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 3)
     raft_log.cancel_reset()
@@ -434,7 +434,7 @@ def test_a_cancelled_image_leaves_no_trace() -> None:
         opened(disk, 50)
 
 
-def test_a_reset_without_space_can_be_repeated() -> None:
+def test_a_log_reset_that_fails_on_a_full_disk_can_be_retried() -> None:
     for change_number in range(1, 12):
         disk = FaultyDisk()
         raft_log = with_term(disk, 3)
@@ -494,7 +494,7 @@ def test_installing_an_image_survives_a_power_loss_at_any_step() -> None:
     assert {state for state, _ in outcomes} == {3, 100}
 
 
-def test_an_unprepared_reset_is_completed_at_restart_once_it_is_recorded() -> None:
+def test_a_recorded_log_reset_is_completed_at_restart_even_if_it_was_not_prepared() -> None:
     """Callers should call `prepare_reset` first, but that makes no difference after the first durable step of `reset`."""
 
     def make() -> FaultyDisk:

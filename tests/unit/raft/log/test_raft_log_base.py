@@ -84,7 +84,7 @@ def test_any_damage_to_the_base_file_is_refused() -> None:
     assert opened(disk).value == FULL
 
 
-def test_a_base_file_read_after_a_kill_survives_a_later_power_loss() -> None:
+def test_a_base_file_that_was_loaded_after_a_kill_does_not_revert_on_power_loss() -> None:
     """Membership entries are trimmed once the base file has their contents, so the file must never revert."""
     later = LogBase(membership("n1", "n2", index=20))
     indexes = set()

@@ -104,7 +104,7 @@ def test_a_vote_is_saved_although_the_first_attempt_found_no_space() -> None:
         assert (raft_log.term, raft_log.voted_for) == (3, "n2")
 
 
-def test_a_vote_read_on_a_full_disk_survives_a_later_power_loss() -> None:
+def test_a_vote_that_is_loaded_from_a_full_disk_survives_a_later_power_loss() -> None:
     """A process is killed before its rename is durable. Its successor cannot write, but must still make the vote durable."""
 
     class Full(FaultyDisk):
@@ -134,7 +134,7 @@ def test_a_vote_read_on_a_full_disk_survives_a_later_power_loss() -> None:
             )
 
 
-def test_a_node_starts_without_space_for_a_reserve() -> None:
+def test_a_node_starts_even_if_the_disk_has_no_space_for_the_reserve_file() -> None:
     disk = FaultyDisk()
     disk.plan(1, Fault.NO_SPACE)
     raft_log = opened(disk)

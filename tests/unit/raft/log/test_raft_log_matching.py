@@ -77,6 +77,6 @@ def test_a_pending_image_is_forgotten_if_the_state_has_passed_its_index() -> Non
         (replace(INSTALLING, state_index=100, hard_state=HardState(7, "n2")), "votes may be forgotten"),
     ],
 )
-def test_inconsistent_files_are_refused_with_the_reason(files: FileSummary, message: str) -> None:
+def test_inconsistent_raft_log_files_are_refused_with_the_reason(files: FileSummary, message: str) -> None:
     with pytest.raises(LogCorrupt, match=message):
         match(files)

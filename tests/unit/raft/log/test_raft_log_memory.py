@@ -30,7 +30,7 @@ STEPS = st.lists(
 @pytest.mark.full
 @given(STEPS, st.integers(0, 2000))
 @example([("append", [0] * 11 + [900]), ("truncate", 8)], 0)  # regression: evicted entries stayed in the list
-def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, object]], bytes_max: int) -> None:
+def test_the_in_memory_log_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, object]], bytes_max: int) -> None:
     tail, model, base = Tail(BOUND, 1), list[LogEntry](), 0
     for step, value in steps:
         last = base + len(model)
@@ -60,7 +60,7 @@ def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, objec
                 assert sum(sizes) + record_size(len(model[entries[-1].index - base].payload)) > bytes_max
 
 
-def test_the_tail_evicts_only_as_much_as_its_bound_requires() -> None:
+def test_the_in_memory_log_tail_evicts_only_enough_entries_to_fit_its_limit() -> None:
     tail = Tail(BOUND, 1)
     tail.append([entry(index, 100) for index in range(1, 101)])
     assert tail.first == 100 - BOUND // 300 + 1

@@ -20,7 +20,7 @@ def test_syncs_run_in_a_thread_until_the_disk_has_proved_fast() -> None:
     assert after((FAST, 50)).inline(100)
 
 
-def test_a_slow_disk_moves_the_syncs_to_the_thread_and_a_fast_one_back() -> None:
+def test_log_syncs_run_in_a_thread_only_while_the_disk_is_slow() -> None:
     assert not after((FAST, 50), (SLOW, 5)).inline(100)
     assert after((FAST, 50), (SLOW, 5), (FAST, 50)).inline(100)
 
@@ -29,7 +29,7 @@ def test_one_slow_sync_does_not_move_syncs_to_the_thread() -> None:
     assert after((FAST, 50), (SLOW, 1)).inline(100)
 
 
-def test_the_sync_policy_keeps_its_mode_between_the_thresholds() -> None:
+def test_the_sync_policy_keeps_its_mode_while_latency_is_between_the_two_thresholds() -> None:
     assert after((FAST, 50), (0.00085, 200)).inline(100)
     assert not after((SLOW, 50), (0.00085, 200)).inline(100)
 

@@ -68,7 +68,7 @@ def test_synced_entries_survive_reopening(tmp_path: Path) -> None:
     wal.close()
 
 
-def test_unsynced_entries_can_be_read_but_do_not_survive() -> None:
+def test_unsynced_entries_are_readable_but_are_lost_when_the_wal_is_reopened() -> None:
     disk = FaultyDisk()
     wal = opened(disk)
     first = fill(wal, 3)

@@ -94,7 +94,7 @@ def test_segment_tags_are_distinct() -> None:
     assert len({header.tag for header in headers}) == len(headers)
 
 
-def test_a_data_record_keeps_the_encoding_of_the_first_version() -> None:
+def test_the_encoding_of_wal_data_records_is_unchanged_since_the_first_version() -> None:
     """Logs of single nodes were written before records had kinds."""
     payload, tag = b"as ever", 0x12345678
     body = struct.pack("<IIQQ", len(payload), 1 << 24 | 2, 8, 3)

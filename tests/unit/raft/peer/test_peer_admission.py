@@ -409,7 +409,7 @@ async def test_renewed_peer_certificates_are_used_without_a_restart(tmp_path: Pa
     assert issuer == describe(tmp_path / "ca.crt").name != describe(tmp_path / "ca.crt.old").name
 
 
-def test_a_peer_belongs_if_it_is_a_member_or_knows_a_newer_membership() -> None:
+def test_a_peer_is_admitted_if_it_is_a_member_or_knows_a_newer_membership() -> None:
     member = Node("n1", address="h:1").member()
     ours = Membership((member,), 5)
     assert is_admissible("n1", member.incarnation, 0, ours)

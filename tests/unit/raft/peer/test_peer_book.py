@@ -66,7 +66,7 @@ def test_a_new_disk_replaces_the_record_of_the_nodes_old_disk() -> None:
     assert book.get("n2") == KnownDisk(OTHER, 1, TWO)
 
 
-def test_a_peers_start_is_saved_immediately_but_its_progress_only_by_save() -> None:
+def test_the_peer_book_saves_a_peers_start_at_once_but_defers_saving_its_progress() -> None:
     disk = FaultyDisk()
     book = opened(disk)
     book.record_start("n2", disk_at(5))
@@ -83,7 +83,7 @@ def test_a_peers_start_is_saved_immediately_but_its_progress_only_by_save() -> N
     assert len(disk.writes) == before
 
 
-def test_a_failed_save_of_the_peer_book_is_logged_and_retried(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failure_to_save_the_peers_file_is_logged_and_retried(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.SYNC_FAILS)
@@ -94,7 +94,7 @@ def test_a_failed_save_of_the_peer_book_is_logged_and_retried(caplog: pytest.Log
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
-def test_the_peer_book_uses_the_reserve_on_a_full_disk(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_peers_file_is_saved_on_a_full_disk_by_using_the_reserve(caplog: pytest.LogCaptureFixture) -> None:
     disk = FaultyDisk()
     book = opened(disk)
     disk.plan(2, Fault.NO_SPACE)

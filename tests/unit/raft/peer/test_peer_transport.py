@@ -214,7 +214,7 @@ async def test_a_lost_connection_is_reestablished(files: Files) -> None:
 
 
 @on_both_loops
-async def test_the_node_with_the_higher_name_dials_if_the_other_does_not_know_it(files: Files) -> None:
+async def test_an_existing_member_dials_a_new_node_regardless_of_name_order(files: Files) -> None:
     """A new node knows no members, so the existing members must dial it, regardless of the order of their names."""
     new, old = await Node("n1", files["n1"]).start(), await Node("n2", files["n2"]).start()
     old.set_members([old, new], index=7)
