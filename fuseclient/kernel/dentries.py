@@ -197,9 +197,7 @@ class Dentries:
         return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())
 
     def note_evicted(self, inodes: int) -> None:
-        """Count inodes that the kernel has evicted. Once they make up a third of all inodes, remove their names
-        from the table.
-        """
+        """Count inodes that the kernel has evicted. Once they make up a third of all inodes, forget their names."""
         self._forgotten += inodes
         if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):
             return

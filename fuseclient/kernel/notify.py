@@ -254,8 +254,8 @@ class KernelNotifier:
             # The kernel may have this inode from an earlier worker. Probe for it with a notification that has no effect.
             try:
                 self._channel.send(store_nothing(ino))
-            # Only ENOENT means "not cached"; newer kernels answer EINVAL for a cached directory.
             except OSError as failure:
+                # Only ENOENT means "not cached"; newer kernels answer EINVAL for a cached directory.
                 if failure.errno == errno.ENOENT:
                     return False
             self.old_acls.add(ino)

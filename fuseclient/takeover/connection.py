@@ -137,9 +137,9 @@ class FuseConnection:
         os.set_blocking(self.fd, False)
         try:
             return self.buffer[: io.FileIO(self.fd, closefd=False).readinto(self.buffer) or 0]
-        # The mount is gone. The worker still starts, so that it stores the changes in the takeover records, and its driver then
-        # exits at once.
         except OSError:
+            # The mount is gone. The worker still starts, so that it stores the changes in the takeover records, and its driver
+            # then exits at once.
             return b""
 
     def _write(self, message: bytes) -> None:

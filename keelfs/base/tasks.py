@@ -43,9 +43,7 @@ class BackgroundTasks:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any task is unfinished. `len` is less exact: it still counts a finished task until the next loop
-        iteration.
-        """
+        """Whether any task is unfinished. In contrast, `len` counts a finished task until the loop's next iteration."""
         return not all(task.done() for task in self._tasks)
 
     def start(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:

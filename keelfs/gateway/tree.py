@@ -119,8 +119,9 @@ class GatewayFile(FileHandle):
         self.attr = await self.getattr()
 
     async def lock(self) -> None:
-        """Lock the file's last possible byte, which rarely conflicts with the locks of programs. Raises EAGAIN on a
-        conflict.
+        """Lock the file's last possible byte, which rarely conflicts with the locks of programs.
+
+        Raises EAGAIN on a conflict.
         """
         lock_range = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
         await result_of(self.files.locks.setlk(self.ino, self.fh, lock_range, wait=False))

@@ -43,7 +43,8 @@ class Inventory:
             self._full[slice_id] = last + 1
 
     def has(self, slice_id: int, size: int) -> bool:
-        """Whether the store has all objects of a slice of `size` bytes. `slice_id` must not include the origin bits
-        (layout.py).
+        """Whether the store has all objects of a slice of `size` bytes.
+
+        `slice_id` must not include the origin bits (layout.py).
         """
         return slice_id in self._complete or self._full.get(slice_id, 0) * self._block_bytes == size

@@ -763,9 +763,9 @@ class AdminClient(FileCalls, AccessCalls):
         address = parse_address(node)
         try:
             socket.getaddrinfo(address.host, address.port)
-        # Check the host name before the TLS settings. A mistyped path is parsed as a host name, and advice about TLS would
-        # mislead.
         except (OSError, UnicodeError) as error:
+            # Check the host name before the TLS settings. A mistyped path is parsed as a host name, and advice about TLS would
+            # mislead.
             message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
         if (reason := self._access.refusal(address)) is not None:

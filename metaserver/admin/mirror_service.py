@@ -38,8 +38,8 @@ _log = get_logger(__name__)
 
 #: How long a planned promotion waits for entries that the source has acknowledged and this cluster lacks.
 CATCH_UP_S: Final = 20.0
-# The timeout for fencing the source is this much longer than the lease period, because the source may wait that long for a dead
-# leaseholder.
+# The timeout for fencing the source is this much longer than the lease period, because the source may wait a whole lease
+# period for a dead leaseholder.
 _FENCE_S: Final = 5.0
 _POLL_S: Final = 0.05
 _LAG_WAIT_S: Final = 3.0

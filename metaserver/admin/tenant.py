@@ -69,7 +69,7 @@ class GrantScope:
     def is_own(self, identity: str) -> bool:
         """Whether `identity` belongs to the caller or to one of the caller's tokens.
 
-        This is always false for a call through a session, because several users may share the mount's identity.
+        This is always false for a call through a session or with a token, because several users may share its identity.
         """
         return not self.is_session and RemoteCaller(identity).name == self.grant.name
 

@@ -12,7 +12,7 @@ Rules:
 - A server that runs on a copy of a single server's data directory has the same cluster ID, and could continue the same
   timeline. So each leader registers as the timeline's writer. A leader that later finds another writer registered begins a new
   timeline, which makes the other server stop writing.
-- The objects of deleted files are kept until the archive has recorded the deletion (`needed_ns`). So the latest archived state
+- The objects of deleted data are kept until the archive has recorded the deletion (`needed_ns`). So the latest archived state
   never refers to missing objects.
 - If the archive's store and a volume's store are both full, deletions would wait forever. The leader then lets them proceed. A
   restore, or the fsck that it asks for, reports the data that is missing as a result.

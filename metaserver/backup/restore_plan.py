@@ -6,7 +6,7 @@ Rules
  - A plan never leaves its timeline. An older base of that timeline may stand in for a damaged one.
  - A base or an earlier backup is published only after the archived log has reached its index. So if the log ends before such an
    index, segments were lost.
- - A later timeline that was registered but has no other objects is ignored. It comes from a restore that never started.
+ - A later timeline that has its record but no other objects is ignored. It comes from a restore that never started.
 """
 
 from __future__ import annotations

@@ -143,9 +143,9 @@ class StoreWatch:
     async def _check_owner(
         self, buckets: Buckets, writes: Writes, number: int, current: Round, group: asyncio.TaskGroup
     ) -> None:
-        """Probe a volume's store, and save its owner in the settings.
+        """Probe a volume's store, and set or clear the setting `store_lost`.
 
-        After saving a new owner, probe again, because the store may have been adopted again in the meantime.
+        After changing the setting, probe again, because the store may have been adopted in the meantime.
         """
         try:
             while (volume := reads.volume(self._txn, number)).is_live:

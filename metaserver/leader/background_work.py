@@ -100,7 +100,7 @@ class BackgroundWork:
         tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
 
     def begin_grace(self, volume: int) -> None:
-        """Begin the grace period for a volume that a move has activated here. Call this before loading its sessions."""
+        """Begin the grace period for a volume that a move has unfrozen here. Call this before loading its sessions."""
         self.orphans.begin_grace(volume)
         self.clones.clear_volume(volume)
 

@@ -272,7 +272,7 @@ class Leadership:
     def _on_fenced(self, _: Item, __: Result) -> None:
         """Stop serving clients if the fence pauses this cluster for a switchover."""
         if succession.pause(self._resources.store) is not None:
-            # deferred, because the applier is still calling the proxy's observers.
+            # Deferred, because the applier is still calling the proxy's observers.
             asyncio.get_running_loop().call_soon(self._end_proxy, _PAUSED)
             if self.leader_state is not None:
                 self._renewal.start(self._renew_when_answered(self.leader_state))

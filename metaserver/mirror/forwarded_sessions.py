@@ -115,9 +115,7 @@ class ForwardedSessions:
         forwarded.leave()
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Schedule the delivery of answers that were held back for this entry. It runs after all observers have
-        seen the entry.
-        """
+        """Deliver the answers that were held back for this entry, after all observers have seen it."""
         if not self._is_release_due and any(forwarded.holds_back for forwarded in self._forwarded_sessions):
             self._is_release_due = True
             asyncio.get_running_loop().call_soon(self._release)

@@ -59,7 +59,7 @@ class Reports:
                 await self._intermediate.aclose()
 
     async def forward_report(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
-        """Forward the report of a mirror that gets its records through this one. Raises AdminError if the source refuses it."""
+        """Forward the report of a mirror that gets its records through this one. Raises AdminError if that fails."""
         if request.source_cluster != self._cluster:
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror itself: follow its source")
         direct = changelog_pb2.ReportRequest()

@@ -45,9 +45,7 @@ _REFUSED_S: Final = 60.0
 
 
 async def successor(resources: ServerResources) -> Any:
-    """Ask the mirrors whether one has replaced this cluster. Returns that mirror's StandingReply, or None if none confirms in
-    time.
-    """
+    """Ask the mirrors whether one has replaced this cluster. Returns its StandingReply, or None if none confirms in time."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
     others = [OtherCluster(position.source, resources.config.tls) for position in trusted]

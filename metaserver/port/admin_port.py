@@ -159,9 +159,7 @@ class AdminPort:
         self._bearers[client] = bearer
 
     def renew_bearer(self, client: _Client, bearer: RemoteCaller) -> bool:
-        """Charge a connection to the token `bearer` instead of its previous token. Returns False if `bearer` is at
-        its limit.
-        """
+        """Charge a connection to the token `bearer` instead of its previous one. Returns False if `bearer` is at its limit."""
         if (previous := self._bearers.get(client)) is None:
             return False
         self.remove_bearer(client)

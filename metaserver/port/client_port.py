@@ -271,9 +271,7 @@ class _Connection(asyncio.Protocol):
         self._wake()
 
     def eof_received(self) -> bool:
-        """Handle EOF from the client. Keep the connection open if the client has sent `detach`, since answers may be
-        outstanding.
-        """
+        """Handle EOF from the client. After a `detach`, keep the connection open, since answers may be outstanding."""
         stream = self._stream
         return stream is not None and stream.detaching
 
@@ -366,9 +364,7 @@ class _Connection(asyncio.Protocol):
         self._report_memory()
 
     def _report_memory(self) -> None:
-        """Report the connection's buffered bytes to the stream's lane, which may shed (disconnect) the stream to
-        free memory.
-        """
+        """Report the connection's buffered bytes to the stream's lane, which may end the stream to free memory."""
         if (stream := self._stream) is not None:
             unsent = _PIECE_BYTES * len(self._unsent) + stream.backlog_bytes + _WRITE_HIGH_BYTES if self._blocked else 0
             received = self._held_bytes + self._deframer.held_bytes

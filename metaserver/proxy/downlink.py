@@ -137,9 +137,7 @@ class _Downlink:
                 handle(self, item)
 
     def _close_if_silent(self) -> None:
-        """Close the link once its lease has expired. The proxy no longer uses the link then, but TCP may take hours
-        to notice.
-        """
+        """Close the link once its lease has expired. The proxy no longer uses it then, but TCP may take hours to notice."""
         if (remaining_s := self._lease_ends_s - self._clock()) > 0:
             self._silence.set(remaining_s)
         else:
@@ -196,9 +194,7 @@ class _Downlink:
         self._link.send(id=number, acknowledged_index=max(self._tables.acknowledgements.acknowledged_index, 0), **answer)
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
-        """Accept the proxy's report that these sessions hold no exclusive leases, so the grace period need not wait
-        for them.
-        """
+        """Accept the proxy's report that these sessions hold no exclusive leases, so the grace period can ignore them."""
         for session in filter(None, map(self._tables.sessions.get, item.vouch.numbers)):
             # A session that has attached meanwhile reports its leases itself.
             if session.awaited and not session.is_vouched:

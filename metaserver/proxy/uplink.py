@@ -114,7 +114,7 @@ class Uplink:
         answered(item)
 
     def open(self, end: ChannelEnd) -> int:
-        """Register a new channel, and return its number. The caller then sends the channel's `open` item on the open link."""
+        """Register a new channel, and return its number. Its first item must be `open`. The link must be open."""
         number = next(self._numbers)
         self._channels[number] = end
         return number

@@ -156,9 +156,7 @@ class TreeWalk:
                 yield Batch(owners=owner_batch)
 
     def _owners(self) -> Iterator[Owner]:
-        """Yield the user and group quotas: explicit limits first, then the default limits, then the accounts that inherit the
-        default.
-        """
+        """Yield the user and group quotas: explicit limits first, then the defaults, then the accounts that inherit those."""
         txn, volume = self._txn, self._root.volume
         for kind in (keys.USER, keys.GROUP):
             group = kind == keys.GROUP

@@ -76,7 +76,7 @@ def files_with_chunks(txn: ReadTxn, directory: int, inodes: Iterable[Inode | Non
     # A file with several names may be under the lease of another directory.
     files = [inode for inode in inodes if inode and inode.is_reg and inode.parent == directory and inode.size <= SMALL_BYTES]
     if files and namespace.is_live(directory) and reads.is_removed(txn, files[0]):
-        # Files in the trash need an Open, because nothing else keeps them from being purged while they are read.
+        # Files in the trash or in a removed tree need an Open, because nothing else keeps them from being swept.
         return []
     return files
 

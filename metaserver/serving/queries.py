@@ -468,14 +468,14 @@ def _clone_progress(query: Queries, session: LiveSession, stream: Stream, reques
 
 def _join_group(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
-    if stream.ending is None:  # Skip an ended stream, because the session's permit may belong to a newer stream by now.
+    if stream.ending is None:  # otherwise the session's permit may belong to a newer stream by now
         query.groups.join(stream, session.permit, request.join_group)
         stream.frame.responses.add(id=request.id)
 
 
 def _admin_call(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
-    if stream.ending is None:  # Skip an ended stream, because the session's permit may belong to a newer stream by now.
+    if stream.ending is None:  # otherwise the session's permit may belong to a newer stream by now
         query.admin_calls.answer(stream, session.permit, request)
 
 

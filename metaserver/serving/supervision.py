@@ -93,9 +93,7 @@ class Supervision:
                 self.review(session)
 
     def review(self, session: LiveSession) -> None:
-        """Check a session against its grant. End its stream if the grant has changed, and close the session if the grant is
-        gone.
-        """
+        """End the session's stream if its grant has changed, and close the session if the grant is gone."""
         ending = self._tables.permits.review(session)
         if ending is None:
             return

@@ -78,7 +78,7 @@ class Budgets:
         """Return the client's throttle, creating it if necessary.
 
         All streams of a throttle must have the same Share, because a finished change wakes only the streams of its own Share.
-        So the key contains the Share instead of the identity's name: an administrator has a second Share, for tokens.
+        So the key contains the Share instead of the identity's name: an administrator has two Shares.
         """
         client = session if caller.insecure else (self._of_identity(caller).share, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST

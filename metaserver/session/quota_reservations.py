@@ -240,9 +240,7 @@ class Reservations:
     # --- internals ---
 
     def _has_capacity(self, volume: int, *, inodes: bool = False) -> bool:
-        """Whether the volume as a whole has a byte limit. With `inodes`, an inode limit counts too. False if the volume is
-        gone.
-        """
+        """Whether the volume as a whole has a byte limit or, with `inodes`, an inode limit. False if the volume is gone."""
         if self._txn.get(keys.ledger(volume)) is None:
             return False
         headroom = quotas.headroom_of_volume(self._txn, volume)

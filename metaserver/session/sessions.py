@@ -214,9 +214,7 @@ class Sessions:
         self.dormant: Final = DormantSessions()
 
     def load(self, records: Iterable[SessionRecord]) -> None:
-        """Load sessions from the state: all at the start of a leadership, or those of a volume that has moved to this Raft
-        group.
-        """
+        """Load sessions from the state: all at the start of a leadership, or those of a volume that a move has unfrozen."""
         now = self._clock()
         for record in records:
             if record.dormant:

@@ -101,9 +101,7 @@ class StreamTable:
         return {SetVolume: self._on_moved, LeaveVolume: self._on_leaving, SetPlace: self._on_placed}
 
     def _on_moved(self, item: Item, _: Result) -> None:
-        """End a volume's streams when its store or its rules change, so that the clients attach again and get the
-        new settings.
-        """
+        """End a volume's streams when its store or its rules change, so that clients reattach and get the new settings."""
         if isinstance(item.op, SetVolume) and (item.op.moves_data or item.op.changes_rules):
             for stream in [stream for stream in self._streams if stream.volume == item.op.volume]:
                 stream.end(MOVED)

@@ -67,7 +67,7 @@ UNIT_S: Final = 30e-6
 #: The number of event loop iterations that pay off one turn's debt. That is about as many as another identity's request needs
 #: to complete in between.
 ROUNDS: Final = 4
-#: A new frame may run for this many turns without interruption, because splitting an ordinary frame would cost an additional
+#: A new frame may run for this many turns at once, on credit, because splitting an ordinary frame would cost an additional
 #: log entry.
 BURST: Final = 3
 #: Limits on the memory of waiting requests. A mount never sends as much as LANE_BYTES_MAX.
@@ -161,9 +161,7 @@ class Share:
             yield item
 
     def _round(self) -> None:
-        """Pay off part of the debt, and give the share a turn once no debt is left. Rounds repeat until a turn
-        finds no work.
-        """
+        """Pay off part of the debt, and give the share a turn once none is left. Rounds repeat until a turn finds no work."""
         self.debt_s = max(self.debt_s - self.allowance.turn_s / ROUNDS, 0.0)
         self._rounds += 1
         if not self.debt_s or self._rounds >= self.allowance.rounds_max:

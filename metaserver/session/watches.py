@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-#: A directory watch has *credit*: the number of invalidations that it may cause before it ends. Reads add credit. A new watch
-#: starts with enough for one file to be created, written and renamed.
+#: The watches on a directory share *credit*: the number of invalidations that they may cause before they end. Reads add credit.
+#: A new watch adds enough for one file to be created, written and renamed.
 FIRST_CREDIT: Final = 4
 #: The maximum credit per stream. High credit prevents an exclusive lease, so without this cap, months of lookups could deny a
 #: writer that lease for hours.
@@ -127,9 +127,7 @@ class WatchTable:
         watchers.credit = min(watchers.credit + credit, CREDIT_MAX * watchers.directory.bit_count())
 
     def exclude(self, directory: int, child: int) -> None:
-        """Exclude a child from the watches on its directory. Any stream that still caches the child then needs an
-        inode watch.
-        """
+        """Exclude a child from the watches on its directory. Any stream that still caches it then needs an inode watch."""
         if (watchers := self.of(directory)).covering(child):
             # Dropping the oldest exclusion is safe: covering a child again can only cause a needless invalidation.
             watchers.excluded = (*watchers.excluded[1 - _EXCLUDED_MAX :], child)

@@ -108,9 +108,7 @@ class Overlay:
         self.trace += (DELETED, key)
 
     def settle(self) -> None:
-        """Finish an entry: index its new keys and drop its undo information, so that `take_back` no longer undoes
-        its writes.
-        """
+        """Finish an entry: index its new keys and drop its undo information, so that `take_back` keeps its writes."""
         self._index()
         self.trace.clear()
         self.replaced.clear()

@@ -71,9 +71,7 @@ class Batching:
         self.prompt = sorted(candidates, key=lambda name: name not in self.prompt)[:needed]
 
     def overtake(self, name: str, peers: Mapping[str, Progress]) -> None:
-        """Make the voter `name`, which has just answered, prompt in place of a prompt voter that has acknowledged
-        less, if any.
-        """
+        """Let the voter `name`, which is not prompt and has just answered, replace a prompt voter that is behind it."""
         peer = peers[name]
         for position, other in enumerate(self.prompt):
             if other not in peers or (peers[other].match, peers[other].round) < (peer.match, peer.round):

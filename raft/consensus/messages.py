@@ -160,7 +160,7 @@ class DivergenceNotice:
 
 @dataclass(frozen=True, slots=True)
 class StateReport:
-    """The digest of the sender's whole state at `index`, where a MARKER entry has asked all nodes to compute one."""
+    """The digest of the sender's state at `index`, where a MARKER entry has asked all nodes to compute one."""
 
     term: int
     index: int

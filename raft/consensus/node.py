@@ -653,7 +653,7 @@ class RaftNode(Resignation):
             self._stop(_state_wrong(message.index))
 
     def report_state(self, index: int, digest: bytes) -> None:
-        """Report the digest of this node's whole state, as computed for the MARKER entry at `index` (state_reports.py)."""
+        """Report the digest of this node's state, as computed for the MARKER entry at `index` (state_reports.py)."""
         if self.role == LEADER:
             self._judge_states(self.name, index, digest)
         elif self.leader is not None and self.stopped is None:

@@ -1,8 +1,8 @@
-"""Compares the nodes' digests of their whole state, and finds nodes that differ from a majority. Does no I/O.
+"""Compares the nodes' digests of their stored state, and finds nodes that differ from a majority. Does no I/O.
 
 The chain digest (agreement.py) detects a node that has *computed* a different result, but not a value that was corrupted on
-disk. So from time to time the leader logs a *marker* entry. At the marker, every node computes a digest of its whole state, and
-reports it. Rules:
+disk. So from time to time the leader logs a *marker* entry. At the marker, every node computes a digest of its state, or of the
+key range that the marker names, and reports it. Rules:
 
 - Reports for the same index are compared. A digest is taken as correct if a strict majority of all voters has reported it.
 - Only the newest markers are kept, and only reports of members, so memory is bounded whatever peers send.

@@ -89,8 +89,8 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
     term: int = _field("_SyncObj__raftCurrentTerm")
     #: The last entry known to be durable on a quorum. It only grows, and no entry up to it is ever replaced.
     commit_index: int = _field("_SyncObj__raftCommitIndex")
-    #: The last entry that was passed to the state machine (upstream's lastApplied). It only grows. Invariant: applied index <=
-    #: handed_index <= commit_index. An entry is passed on only once it is durable on this node.
+    #: The last entry that was passed to the state machine (upstream's lastApplied). It only grows.
+    #: Invariant: applied index <= handed_index <= commit_index. An entry is passed on only once it is durable on this node.
     handed_index: int = _field("_SyncObj__raftLastApplied")
 
     def set_role(self, role: int) -> None:

@@ -26,7 +26,7 @@ POSITION_MAX = (1 << 24) - 1
 DATA: Final = 1  # a command for the state machine
 NOOP: Final = 2  # a new leader's first entry: it commits the entries of earlier terms (Raft, section 5.4.2)
 MEMBERSHIP: Final = 3  # the membership from here on, as written by membership.encode
-MARKER: Final = 4  # makes every node compute a digest of its whole state, for comparison
+MARKER: Final = 4  # makes every node compute a digest of its state, for comparison
 KINDS: Final = frozenset((DATA, NOOP, MEMBERSHIP, MARKER))
 
 _KIND_SHIFT = 24  # the kind is the high byte of the word that also holds the position

@@ -92,6 +92,6 @@ class Syncer:
 
     def _run_in_thread(self, sync: Callable[[], object], synced: Synced) -> None:
         outcome = self._measure(sync)
-        # The event loop was closed without stopping the replicator, so no caller is waiting.
+        # RuntimeError means that the event loop was closed without stopping the replicator, so no caller is waiting.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._end, synced, *outcome)

@@ -91,7 +91,7 @@ def test_both_plugins_advertise_topology_or_neither() -> None:
 @pytest.mark.parametrize(
     ("keys", "segments"), [([], {}), (["zone", "rack"], {"zone": "north"}), (["rack"], {"keelfs.io/topology": "none"})]
 )
-async def test_the_node_plugin_registers_and_reports_a_topology_only_if_it_advertises_one(
+async def test_a_registered_node_plugin_reports_a_topology_only_if_it_advertises_one(
     home: Path, keys: list[str], segments: dict[str, str]
 ) -> None:
     (home / "settings.json").write_text("{}")

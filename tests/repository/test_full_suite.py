@@ -84,7 +84,7 @@ def test_each_test_group_is_in_exactly_one_part_of_the_suite() -> None:
 
 
 @pytest.mark.parametrize(("count", "most"), [(1, 1), (3, 1), (8, 1), (100, 13)])
-def test_rotation_runs_some_cases_daily_and_every_case_once_per_period(count: int, most: int) -> None:
+def test_rotation_runs_some_cases_daily_and_every_case_within_the_period(count: int, most: int) -> None:
     cases = [f"test[{number}]" for number in range(count)]
     days = [due_cases(cases, 8, day) for day in range(1003, 1011)]
     assert all(1 <= len(due) <= most for due in days)

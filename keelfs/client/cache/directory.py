@@ -221,8 +221,9 @@ class CachedDirectory:
         self._unsettled = set(self.doubt)
 
     def begin_after(self, cookie: int) -> None:
-        """Drop the entries up to `cookie`, which the reader has passed. Only for a single reader's listing
-        (DirCache.window).
+        """Drop the entries up to `cookie`, which the reader has passed.
+
+        Use this only for a single reader's listing (DirCache.window).
         """
         passed = bisect_right(self._cookies, cookie)
         for item in self._items[:passed]:

@@ -35,7 +35,7 @@ PAUSE_S: Final = 10.0
 # Misses refill the reserve too. Otherwise an empty reserve would stay empty, because there are no hits without prefetching.
 _REFILL_PER_MISS: Final = 1 / 8
 _CHUNKS_SAVED_MAX: Final = 8192
-_IN_ORDER: Final = 4  # after this many misses in cookie order, a reader counts as following the listing
+_IN_ORDER: Final = 4  # after this many consecutive misses in cookie order, a reader counts as following the listing
 _STEP_MAX: Final = 8  # the largest distance between two such misses, in cookies
 
 

@@ -252,9 +252,9 @@ class CommandChannels:
                 # Use a new thread, so that other commands do not queue behind a long table.
                 with contextlib.closing(Workers("mounts", 1)) as thread:
                     channel.mounts = await thread.run(lambda: self._tree.mounts_of(caller.pid, fd))
-        # Start the channel only after the thread has finished. The channel cannot end earlier, so the limits on channels also
-        # limit the number of these threads.
         finally:
+            # Start the channel only after the thread has finished. The channel cannot end earlier, so the limits on channels
+            # also limit the number of these threads.
             self._tree.inspected_users.remove(caller.uid)
             self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
         return b""

@@ -256,9 +256,7 @@ class Reader:
                 parts.append(_Missing(ref, start, amount, extent if self._is_packed(extent) else None, place))
 
     def _is_packed(self, extent: SliceExtent) -> bool:
-        """Return whether the extent seems to be in a pack: its slice is a single block, more than twice as large as
-        the file.
-        """
+        """Return whether the extent seems to be in a pack: its slice is one block of more than twice the file's size."""
         return 2 * self._stored.size < extent.size <= self._block_bytes
 
     def _add_dirty(self, parts: list[Buffer | _Missing], dirty: DirtyExtent, off: int, length: int) -> None:

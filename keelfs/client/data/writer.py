@@ -245,8 +245,8 @@ class Writer:
                 await self._assign_slice_id(carrier)
             carrier.digests[number] = await self._put(carrier, number)
             carrier.uploaded(number)
-        # Catch every error, because a flush would wait forever for a block that is neither uploaded nor marked as failed.
         except Exception as error:
+            # Catch every error, because a flush would wait forever for a block that is neither uploaded nor marked as failed.
             if not carrier.gone:
                 carrier.failed.append(number)
                 carrier.error = upload_failure(error)

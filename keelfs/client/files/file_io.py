@@ -551,7 +551,10 @@ def _gets_fopen_direct_io(flags: int) -> bool:
 
 
 def _write_offset(handle: Handle, offset: int) -> int:
-    """Return the offset of a write. An append goes to the end of the file as this mount knows it, which the kernel may not."""
+    """Return the offset of a write.
+
+    An append goes to the end of the file as this mount knows it. The kernel may still have an older size.
+    """
     return handle.file.data.append_at if handle.append else offset
 
 

@@ -146,8 +146,9 @@ class Locks:
     # acquiring
 
     async def _acquire(self, key: Key, fh: int, lock: LockRange, *, wait: bool) -> None:
-        """Acquire a lock. If the owner already holds one, store dirty data first, because the request may downgrade
-        that lock.
+        """Acquire a lock.
+
+        If the owner already holds one, store dirty data first, because the request may downgrade that lock.
         """
         await self._wait_for_releases(key.ino)
         if key in self._held:

@@ -16,7 +16,7 @@ from keelfs.base.clock import Alarm
 from keelfs.client.files.open_files import OpenFile
 from keelfs.objects.slices import ChunkMap
 
-#: A cached open is reported to the service after at most this time, and at the earliest after half of it.
+#: A cached open is always reported to the service if the file stays open this long. The report can come after half that time.
 HOLD_AFTER_S: Final = 0.01
 _FILES_MAX: Final = 160_000  # about 600 bytes each
 _EXTENTS_MAX: Final = 2

@@ -77,7 +77,7 @@ class OpenFile:
 
     @property
     def data(self) -> FileData:
-        """The file's FileData, created at first use. It is never needed for empty files, or for those in the kernel's cache."""
+        """The file's FileData, created at first use. Reading an empty file, or one in the kernel's cache, needs none."""
         if self.loaded_data is None:
             self.loaded_data = self.path.file(self.attr)
             if self.first_map is not None:

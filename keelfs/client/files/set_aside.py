@@ -183,9 +183,7 @@ class SetAsideFiles:
     # --- contents ---
 
     async def draft(self, attr: Attr, reason: str, size: int) -> Draft:
-        """Begin a draft (the contents of a future copy) with the first `size` bytes of the file as it is stored in
-        the volume.
-        """
+        """Begin a draft (the contents of a future copy) with the first `size` bytes of the volume's version of the file."""
         draft, chunk = Draft(attr, reason, size, lacks_base=size > BASE_BYTES_MAX), 0
         try:
             while chunk * CHUNK_BYTES < size and not draft.lacks_base:

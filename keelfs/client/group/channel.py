@@ -104,8 +104,8 @@ class MemberChannel:
         self._unwatch()
         if self._step is None or self._step.done():
             self._sock.close()
-        # A thread still uses the descriptor. Close it only afterwards, or its number could be reused for another file.
         else:
+            # A thread still uses the descriptor. Close it only afterwards, or its number could be reused for another file.
             self.interrupt()
             self._step.add_done_callback(self._close_after)
 

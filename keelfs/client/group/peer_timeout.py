@@ -1,5 +1,5 @@
-"""Decides how long a read waits for other members of the cache group, and whether a late member is to blame. Pure logic: no
-I/O.
+"""Decides how long a read waits for other members of the cache group, and whether a late member is to blame.
+Pure logic: no I/O.
 
 A read has one timeout for all members together, and nothing that they send extends it. But a block's *owner*, the member that
 caches it, may be late only because the store is slow. An owner's claims about that cannot be verified, so this process judges

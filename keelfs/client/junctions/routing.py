@@ -152,7 +152,7 @@ class Junctions:
         return self._top if route is None else route[1]
 
     def register_inode(self, ino: int, volume: str) -> None:
-        """Record the volume of an inode that was not looked up through this object, but for example before os.fork."""
+        """Record the volume of an inode that was not looked up through this object, such as one found before os.fork."""
         if (home := self.volumes.named(volume)) is not self.volumes.top:
             self.volumes.homes.add(ino, home)
             self.start_routing()

@@ -170,9 +170,7 @@ class MetaSliceService:
         return attr, maps
 
     async def read_with_owners(self, ino: int, chunk: int) -> ChunkMap:
-        """Return the map of one chunk, with the reference counts (`owners`) of shared slices, and the slices'
-        storage classes.
-        """
+        """Return the map of one chunk, with its slices' storage classes and the reference counts of its shared slices."""
         response = await self._client.read(
             pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1, owners=True))
         )

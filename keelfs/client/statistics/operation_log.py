@@ -97,8 +97,9 @@ class OperationLog:
         self._searched_s = 0.0  # the duration of the last search for paths
 
     async def recent(self, seconds: float) -> None:
-        """Send the samples of the last `seconds`, and the unanswered requests. A final batch has the time span that
-        they cover.
+        """Send the samples of the last `seconds`, and the unanswered requests.
+
+        A final batch has the time span that they cover.
         """
         self._meter.settle()
         now_s, now_ns, samples = time.monotonic(), time.time_ns(), list(self._meter.samples)

@@ -9,7 +9,8 @@ STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not de
 
 Collapsing and inserting shift the rest of the file, which cannot be done in steps. A shift of more than SHIFTED_CHUNKS_MAX
 chunks or SHIFTED_EXTENTS_MAX extents is refused with EFBIG, like any change that takes a chunk beyond its limits
-(extents.require_capacity). A chunk may hold at most INLINE_CHUNK_MAX inline bytes, because they must fit into one answer.
+(extents.require_capacity). These operations fill a chunk with at most INLINE_CHUNK_MAX inline bytes, because those bytes must
+fit into one answer.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
         if is_journaled:
             run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *other_fields)
         results.append(_STEPS[type(step)](run, step))
-        # The first step is exempt from the limit, because it costs no more than the same operation outside a run.
+        # Check from the second step on, because one step alone costs no more than the same operation outside a run.
         if len(results) > 1:
             run.check_work_limit()
     run.commit()

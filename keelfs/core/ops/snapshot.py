@@ -44,8 +44,8 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     """Create a snapshot.
 
-    Raises ENOTDIR, EPERM, EEXIST, ENOENT if the directory was removed, and EDQUOT if a quota or a limit on snapshots is
-    reached.
+    Raises ENOTDIR, EPERM or EEXIST. Also raises ENOENT if the directory was removed, and EDQUOT if a quota or a limit on
+    snapshots is reached.
     """
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):

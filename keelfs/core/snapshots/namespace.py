@@ -1,8 +1,8 @@
 """A ReadTxn that shows the live state plus each user snapshot at `DIRECTORY/.snapshots/NAME`, for queries, guards and clones.
 
 An inode in a snapshot has a number of its own. The upper bits hold the snapshot's *slot*, a small ID that is unique in the
-volume. So clients treat it like any other inode, programs can distinguish a file from its old version, and no mapping table has
-to survive a takeover. Operations cannot reach these numbers, because they read the plain state.
+volume. So clients treat such an inode like any other, programs can distinguish a file from its old version, and no mapping
+table has to survive a takeover. Operations cannot reach these numbers, because they read the plain state.
 
 `.snapshots` can be looked up while the directory has a snapshot, but is not listed. A real entry of that name hides it.
 """

@@ -85,8 +85,8 @@ class SnapshotView:
     def dentries(self, ino: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Scan a directory's entries by name, with a bounded time for each step.
 
-        Millions of names that the snapshot lacks may lie between two names that it has. So those names are yielded too, with
-        empty values, to let the caller stop.
+        Millions of names that the snapshot lacks may lie between two names that it has. The absent names are yielded too,
+        with empty values, to let the caller stop.
         """
         prefix, directory = keys.dentries(ino), self._directory(ino)
         if directory is None:

@@ -161,9 +161,9 @@ class Removals:
             return
         elif inode.parent:
             removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
-        # The file has hard links, and any of them may be inside a trash entry. Such an entry is among the top levels of the
-        # first chain of ancestors that reaches it, so only those levels are checked.
         else:
+            # The file has hard links, and any of them may be inside a trash entry. Such an entry is among the top levels of the
+            # first chain of ancestors that reaches it, so only those levels are checked.
             chains = [
                 chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._accounts.parent_of)
             ]

@@ -154,9 +154,9 @@ class TreeRemoval:
                 self._split_off(level, subdir)
             elif self.left <= 0:
                 break
-            # The scan resumed at a saved cookie. Scan once more from the start, because entries that were added in the meantime
-            # may come before that cookie.
             elif level.skipped:
+                # The scan resumed at a saved cookie. Scan once more from the start, because entries that were added in the
+                # meantime may come before that cookie.
                 level.after, level.skipped = 0, False
             elif len(levels) == 1:
                 self._settle(level)

@@ -79,8 +79,9 @@ def digest(*values: object) -> str:
 
 
 def write_private(path: Path, text: str, user: int = -1) -> None:
-    """Atomically replace a file that only root and `user` can read. There is no fsync, because no mount survives a
-    power loss.
+    """Atomically replace a file that only root and `user` can read.
+
+    There is no fsync, because no mount survives a power loss.
     """
     draft = path.with_suffix(".draft")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:

@@ -129,9 +129,9 @@ class Renewer:
         schedule.tried_s = now_s = self._clock()
         try:
             await _write(self._api, need, now_s, self._ttl_s)
-        # One bad object must not stop the webhook. Report only the type of an unexpected error, because its message might quote
-        # a Secret.
         except Exception as failure:
+            # One bad object must not stop the webhook. Report only the type of an unexpected error, because its message might
+            # quote a Secret.
             error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
             schedule.due_s, schedule.failures = now_s + _RETRY.delay_s(schedule.failures), schedule.failures + 1
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))

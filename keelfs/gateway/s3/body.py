@@ -32,7 +32,7 @@ _TRAILERS_MAX: Final = 8
 _THREAD_MIN_BYTES: Final = 128 << 10
 _SMALL_CHUNKS_MAX: Final = 1024
 _SMALL_CHUNK_BYTES: Final = 1024
-# Otherwise a client that sends single bytes would fill the memory with tiny `bytes` objects.
+# Without this limit, a client that sends single bytes would fill the memory with tiny `bytes` objects.
 _PIECE_PARTS_MAX: Final = 1024
 _CHUNK: Final = re.compile(r"([0-9a-fA-F]{1,16})(?:;chunk-signature=([0-9a-f]{64}))?")
 #: x-amz-content-sha256 of aws-chunked bodies, and whether their chunks are signed.

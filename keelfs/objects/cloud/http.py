@@ -1,6 +1,6 @@
 """Sends one HTTP request. Uses urllib3, which no other module imports.
 
-A URL may be a secret, so errors name only its host. There is no overall deadline: a request fails only when it makes no
+A URL may be a secret, so errors name only its host. There is no overall deadline: a request times out when it makes no
 progress for `STALL_S`. A request body is sent straight from the caller's buffers, and a response is read into a single buffer,
 so nothing is copied under the interpreter lock.
 """

@@ -1,7 +1,7 @@
 """Verifies that an acknowledged upload has really reached the store.
 
 A proxy can answer instead of the store, and its responses may have ETags too. An ETag that equals the MD5 of the data proves
-the upload. Any other ETag is inconclusive, because real ETags are not MD5s either in Azure or with KMS encryption. In that case
+the upload. Any other ETag is inconclusive, because genuine ETags are not MD5s in Azure or with KMS encryption. In that case
 the store must report an object of the right size.
 """
 

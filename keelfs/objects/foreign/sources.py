@@ -73,8 +73,8 @@ class Sources:
             return self._bucket(source).read(key, etag, version, offset + start, length)
         except ObjectMissing as error:
             raise ObjectStoreError(f"{reference} has been deleted", transient=False) from error
-        # Do not raise ObjectArchived, because `keelfs file recall` restores only the volume's own objects.
         except ObjectArchived as error:
+            # Do not raise ObjectArchived, because `keelfs file recall` restores only the volume's own objects.
             raise ObjectStoreError(f"{reference} is archived; restore it in its bucket", transient=False) from error
 
     def close(self) -> None:

@@ -171,7 +171,7 @@ def test_a_plan_gives_the_command_that_reproduces_it() -> None:
         ([(0.5, 0, "n2"), (2.5, 1, "n2")], 3),  # the mount has left the proxy
     ],
 )
-def test_the_checker_rejects_a_run_with_proxies_if_no_proxy_served_a_mount(
+def test_a_jepsen_run_with_proxies_is_undecided_if_no_proxy_served_a_mount(
     tmp_path: Path, proxied: list[object], code: int
 ) -> None:
     history.write(tmp_path / "h", {**ABOUT, "proxied": proxied}, make_events(5, 6, 7, 8))

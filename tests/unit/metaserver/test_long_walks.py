@@ -79,7 +79,7 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
 
 
 @pytest.mark.full
-async def test_an_expensive_change_in_progress_limits_the_size_of_the_next_entry(scene):
+async def test_a_pending_rename_into_a_deep_directory_limits_the_size_of_the_next_entry(scene):
     root = scene.volume.root
     bottom = await scene.chain(root, 400)
     [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))

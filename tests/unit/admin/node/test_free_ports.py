@@ -8,7 +8,7 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.errors import ClientError
 
 
-def test_the_same_free_port_is_never_handed_out_twice() -> None:
+def test_a_recently_allocated_port_is_not_handed_out_again() -> None:
     ports = [port + step for _ in range(300) for port in free_ports(1, 2) for step in (0, 1)]
     assert len(set(ports)) == len(ports)
 

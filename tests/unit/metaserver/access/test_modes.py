@@ -142,7 +142,7 @@ async def test_permissions_are_checked_unless_the_request_skips_them(tmp_path: P
 
 
 @pytest.mark.parametrize(("cred", "uid"), [(pb.Cred(), 7), (pb.Cred(skip_checks=True), 0), (None, 0)])
-def test_squashing_applies_to_a_read_only_if_its_permissions_are_checked(cred: pb.Cred | None, uid: int) -> None:
+def test_squashing_applies_only_to_reads_whose_permissions_are_checked(cred: pb.Cred | None, uid: int) -> None:
     request = pb.Request(lookup=pb.Lookup(cred=cred))
     Terms(users=(7,), groups=(8,), squash=True).map_user(request, change=False)
     assert request.lookup.cred.uid == uid
