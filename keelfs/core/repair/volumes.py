@@ -79,13 +79,16 @@ def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) ->
     """Raise the counters above every number in use.
 
     The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices from a
-    dump have their own origin, and are ignored.
+    dump have their own origin, and raise only the origin counter.
     """
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
     for _, value in state.all_chunks():
-        slices.append(max((extent.slice for extent in extents.decode(value) if not extent.slice >> ORIGIN_SHIFT), default=0))
+        slices += [ref.slice for ref in extents.slices(value)]
+    loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
+    origins = {slice_id >> ORIGIN_SHIFT for slice_id in slices} | {origin for load in loads for _, origin in load.origins}
     slices += [last for _, value in state.pairs(keys.SLICE_ALLOCATION) for _, last in codec.decode_ranges(value)]
     allocated = [last for _, value in state.pairs(keys.INODE_ALLOCATION) for _, last in codec.decode_ranges(value)]
+    allocated += [load.first_ino + load.nodes_max - 1 for load in loads]
     saved = [keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)]
     highest = {
         keys.NEXT_INO: max([*state.inodes.number[-1:], *allocated, *saved], default=0),
@@ -93,6 +96,7 @@ def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) ->
         keys.NEXT_SESSION: max(state.sessions, default=0),
         keys.NEXT_VOLUME: max(state.volumes, default=0),
         keys.NEXT_ACL: max([keys.number_at(key) for key, _ in state.pairs(keys.ACL)], default=0),
+        keys.NEXT_ORIGIN: max(origins, default=0),
     }
     for key, number in highest.items():
         if number >= counter(planned, key):

@@ -25,6 +25,8 @@ from keelfs.core.model import (
     Limits,
 )
 from keelfs.core.ops import begin_load, load_nodes
+from keelfs.core.repair.plan import plan
+from keelfs.core.repair.steps import steps
 from keelfs.core.tree import trash
 from keelfs.metaserver.replica import log_format
 from keelfs.protos.dump_pb2 import Batch, Chunk, Inline, Node, Owner, Xattr
@@ -163,6 +165,24 @@ def test_a_load_resumes_only_with_the_same_dump() -> None:
     assert (resumed.first, resumed.count) == (volume, 1)
     assert world.serve(e.BeginLoad("new", "{}", "d2", 10, ())).errno == errno.EEXIST
     assert world.serve(e.BeginLoad("vol", "{}", "d1", 10, ())).errno == errno.EEXIST
+
+
+@pytest.mark.parametrize("stage", ["begun", "finished", "destroyed"])
+def test_a_repair_raises_lost_counters_above_the_numbers_of_a_load(stage: str) -> None:
+    world, volume = start_load()
+    expected = {key: world.txn.get(key) for key in (keys.NEXT_INO, keys.NEXT_ORIGIN)}
+    if stage != "begun":
+        del expected[keys.NEXT_INO]  # the reservation ends with the load
+        assert not put(world, volume, 0, ROOT, file(chunks=[Chunk(extents=extent()), run(1, 0)])).errno
+        assert not world.serve(e.FinishLoad(volume, 1, 2)).errno
+    while stage == "destroyed" and world.serve(e.DestroyVolume(volume, 2)).count:
+        pass
+    for key in expected:
+        world.txn.delete(key)
+    for op in steps(plan(world.txn).changes):
+        assert not world.serve(op).errno
+    assert {key: world.txn.get(key) for key in expected} == expected
+    assert invariants.check(world.txn) == []
 
 
 def test_a_partially_loaded_volume_can_be_destroyed() -> None:
