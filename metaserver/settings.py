@@ -33,13 +33,13 @@ from urllib.parse import parse_qsl, urlsplit
 from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
+from keelfs.core.naming import VOLUME_NAME, VOLUME_NAME_ADVICE
 from keelfs.core.settings import USER_SNAPSHOTS, prices_in, write_classes_in
 from keelfs.metaserver.errors import AdminError
 from keelfs.objects.cloud.bucket import CLOUDS
 
 SETTINGS_BYTES_MAX: Final = 64 << 10
 STORE_URL_MAX: Final = 4096
-VOLUME_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 _SECRET_WORDS: Final = ("secret", "password", "passwd", "token", "access_key", "accesskey", "credential")
 
@@ -54,9 +54,7 @@ class SettingsError(AdminError):
 def check_volume_name(name: str) -> str:
     """Validate and return a volume's name. It is part of every object's key, so it is kept simple."""
     if not VOLUME_NAME.fullmatch(name):
-        raise SettingsError(
-            f"{name[:80]!r} is not a volume name: 1 to 63 letters, digits, '.', '_' and '-', the first a letter or digit"
-        )
+        raise SettingsError(f"{name[:80]!r} is not a volume name; {VOLUME_NAME_ADVICE}")
     return name
 
 

@@ -20,6 +20,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.naming import VOLUME_NAME, VOLUME_NAME_ADVICE
 
 T = TypeVar("T")
 
@@ -31,8 +32,7 @@ _EXAMPLE: Final = "keel://127.0.0.1:7420/data"
 _PLAIN_PATH: Final = "/!$&'()*+,;=:@-._~"
 
 _HOST = re.compile(r"\[(?P<v6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<name>[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252}[A-Za-z0-9])?)")
-_VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_JUNCTION = re.compile(f"({_VOLUME.pattern})/({_VOLUME.pattern})/((?:[0-9a-f]{{2}})+)")
+_JUNCTION = re.compile(f"({VOLUME_NAME.pattern})/({VOLUME_NAME.pattern})/((?:[0-9a-f]{{2}})+)")
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
@@ -85,8 +85,8 @@ class VolumeUrl:
         subdir = f".snapshots/{snapshot}/{subdir}" if at else subdir
         if not volume:
             raise _invalid_url(text, "it names no volume")
-        if not _VOLUME.fullmatch(volume):
-            raise _invalid_url(text, f"{volume!r} cannot be a volume's name (1 to 63 letters, digits, '.', '_' and '-')")
+        if not VOLUME_NAME.fullmatch(volume):
+            raise _invalid_url(text, f"{volume!r} cannot be a volume's name ({VOLUME_NAME_ADVICE})")
         return cls(_addresses(text, authority), volume, _subdir(text, subdir))
 
     @property

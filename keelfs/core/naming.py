@@ -23,7 +23,8 @@ RMDIR: Final = (errno.EINVAL, errno.ENOTEMPTY)
 RENAME: Final = (errno.EBUSY, errno.EBUSY)
 
 _SLASH: Final = ord("/")  # `in` finds a number several times as fast as a string of one byte
-_VOLUME_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
+VOLUME_NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
+VOLUME_NAME_ADVICE: Final = "use 1 to 63 lowercase letters, digits and dashes, without a leading dash"
 
 
 def require_name(name: bytes, dots: tuple[int, int]) -> None:
@@ -44,6 +45,5 @@ def refuse_dots(name: bytes, dots: tuple[int, int]) -> None:
 
 
 def require_volume_name(name: str) -> None:
-    if not _VOLUME_NAME.fullmatch(name):
-        advice = "use 1 to 63 lowercase letters, digits and dashes, without a leading dash"
-        raise FsError(errno.EINVAL, f"the volume name {name[:80]!r} is invalid; {advice}")
+    if not VOLUME_NAME.fullmatch(name):
+        raise FsError(errno.EINVAL, f"the volume name {name[:80]!r} is invalid; {VOLUME_NAME_ADVICE}")

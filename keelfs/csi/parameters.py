@@ -19,6 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle import rules
+from keelfs.core.naming import VOLUME_NAME, VOLUME_NAME_ADVICE
 from keelfs.core.snapshots import namespace
 from keelfs.csi.names import RESERVED_PREFIXES
 
@@ -90,7 +91,7 @@ def _policy(text: str) -> str:
 
 
 Quantity = Annotated[str, _matching(f"({_QUANTITY})?", "write a quantity such as 500m or 2Gi")]
-VolumeName = Annotated[str, _matching(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "write 1 to 63 letters, digits, '.', '_' and '-'")]
+VolumeName = Annotated[str, _matching(VOLUME_NAME.pattern, VOLUME_NAME_ADVICE)]
 VolumeNames = Annotated[
     str, _matching(r"\*|([a-z0-9][a-z0-9-]{0,62}(, ?|$)){0,128}", "write up to 128 names of volumes, separated by commas, or *")
 ]

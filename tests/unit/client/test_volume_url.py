@@ -43,6 +43,7 @@ REFUSED = [
     ("keel://[::1/v", "not an address"),
     ("keel://-h/v", "not an address"),
     ("keel://h/v@", "snapshot"),
+    ("keel://h/Home_1.x", "lowercase letters, digits and dashes"),
     ("keel://h/-v", "cannot be a volume's name"),
     ("keel://h/" + "v" * 64, "cannot be a volume's name"),
     ("keel://h/v/..", "cannot be the name of a directory"),
@@ -84,7 +85,7 @@ _host = st.one_of(
 @pytest.mark.full
 @given(
     st.lists(st.builds(Address, _host, st.integers(1, 65535)), min_size=1, max_size=4, unique=True),
-    st.from_regex(r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"),
+    st.from_regex(r"\A[a-z0-9][a-z0-9-]{0,62}\Z"),
     st.lists(_part, max_size=4),
 )
 def test_urls_round_trip_through_text(addresses: list[Address], volume: str, parts: list[bytes]) -> None:

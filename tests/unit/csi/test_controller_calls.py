@@ -86,6 +86,7 @@ CREATIONS: list[tuple[dict[str, Any], dict[str, Any], Code]] = [
         ({"pathPattern": "${pvc.namespace}/${pvc.name}", names.CLAIM_NAME: name}, {}, BAD)
         for name in (None, "..", "a/b", ".csi", "n" * 256)
     ),
+    ({"volume": "Vol_1"}, {}, BAD),
     ({"volume": "other"}, {}, Code.PERMISSION_DENIED),
     ({"directory": "elsewhere"}, {}, Code.PERMISSION_DENIED),
     ({"reclaim": "remove"}, {}, Code.PERMISSION_DENIED),

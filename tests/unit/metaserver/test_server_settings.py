@@ -70,11 +70,11 @@ def test_invalid_settings_are_refused_with_a_reason(text, message):
         fill(text, "u1")
 
 
-@pytest.mark.parametrize("name", ["", ".", "..", "a/b", "-a", "a b", "ä", "a" * 64, "a\n"])
+@pytest.mark.parametrize("name", ["", ".", "..", "a/b", "-a", "a b", "ä", "a" * 64, "a\n", "Home", "a.b", "a_b"])
 def test_invalid_volume_names_are_refused(name):
-    with pytest.raises(SettingsError):
+    with pytest.raises(SettingsError, match="lowercase letters, digits and dashes"):
         check_volume_name(name)
-    assert check_volume_name("Home-2_x.y") == "Home-2_x.y"
+    assert check_volume_name("home-2") == "home-2"
 
 
 class WatchedDisk:
