@@ -67,12 +67,10 @@ def test_the_sample_log_spans_several_segments() -> None:
 def test_a_bit_flip_is_refused_unless_it_is_in_or_after_the_last_record() -> None:
     """One entry per sync: every record but the last was acknowledged before the next was written."""
     origin = log_of([entry] for entry in ENTRIES)
-    last_record_offset = FIRST_RECORD
+    last_record_offset = wal_files(origin)[-1].cached.rindex(ENTRIES[-1].payload) - HEADER_SIZE
     for number, file in enumerate(wal_files(origin)):
         used = bytes(file.cached).rstrip(b"\0")
         is_last_segment = number == len(wal_files(origin)) - 1
-        if is_last_segment:
-            last_record_offset = used.rindex(ENTRIES[-1].payload) - HEADER_SIZE
         for offset in range(len(file.cached)):
             disk = copy(origin)
             target = wal_files(disk)[number]
@@ -86,7 +84,6 @@ def test_a_bit_flip_is_refused_unless_it_is_in_or_after_the_last_record() -> Non
                 with pytest.raises(LogCorrupt) as error:
                     opened(disk)
                 assert ".wal" in str(error.value)
-    assert last_record_offset >= FIRST_RECORD
 
 
 def test_the_error_for_a_damaged_record_names_the_file_offset_and_index() -> None:
