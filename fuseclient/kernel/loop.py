@@ -178,7 +178,7 @@ class KernelDriver:
         """Unmount, if the driver was given the mount, and end `serve`. Operations under way get `stop_grace_s` to finish."""
         if self._mount is not None:
             try:
-                async with asyncio.timeout(self._options.stop_grace_s):  # noqa: TID251  # no operation runs this
+                async with asyncio.timeout(self._options.stop_grace_s):  # noqa: TID251  # always runs in a task
                     await asyncio.to_thread(self._mount.unmount)
             except TimeoutError:
                 log.warning("the unmount did not end within %s s", self._options.stop_grace_s)

@@ -1,6 +1,6 @@
 """The Python API: `keelfs.Volume` and `keelfs.AsyncVolume`, a mount's client without the kernel (docs/guides/python.md).
 
-    Volume -> AsyncVolume -> runner (a thread with an event loop) -> Paths -> Client (keelfs/client/assembly.py)
+    Volume -> AsyncVolume -> runner (a thread with an event loop) -> PathResolver -> Client (keelfs/client/assembly.py)
 
 Changes are `shielded` from cancellation, because their replies must be processed: a reply updates the caches, and the reply to
 an open carries a handle that must be closed.

@@ -205,7 +205,7 @@ async def unless_it_hangs(call: Callable[[], T]) -> T | None:
     result = thread.run(call)
     thread.close()
     try:
-        async with asyncio.timeout(TIMEOUT_TICKS * TICK_S):  # noqa: TID251  # no operation runs this
+        async with asyncio.timeout(TIMEOUT_TICKS * TICK_S):  # noqa: TID251  # always runs in a task
             return await result
     except TimeoutError:
         return None

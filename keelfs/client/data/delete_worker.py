@@ -102,7 +102,7 @@ class DeleteWorker:
         self._backoff.reset()
         if not finished:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(poll_s(self._client.dialer.placement.sessions)):  # noqa: TID251  # no operation runs this
+                async with asyncio.timeout(poll_s(self._client.dialer.placement.sessions)):  # noqa: TID251  # always runs in a task
                     await self._woken.wait()
 
     async def _process_batch(self) -> tuple[int, int]:

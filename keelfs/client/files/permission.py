@@ -10,8 +10,8 @@ There are three such checks. The mount option default_permissions covers everyth
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
-capabilities there, and they count only in `check_owner`. What /proc shows of a caller is reliable while it waits for our
-answer: its PID cannot be reused, and its credentials cannot change.
+capabilities there, and they count only in `check_owner` and, with the option `idmap`, in `may_open`. What /proc shows of a
+caller is reliable while it waits for our answer: its PID cannot be reused, and its credentials cannot change.
 """
 
 from __future__ import annotations

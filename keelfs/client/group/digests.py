@@ -54,7 +54,7 @@ class BlockDigests:
 
     async def _ask(self, slice_id: int, place: FilePosition) -> None:
         try:
-            async with asyncio.timeout(self._settings.silence_s):  # noqa: TID251  # no operation runs this
+            async with asyncio.timeout(self._settings.silence_s):  # noqa: TID251  # always runs in a task
                 digests_by_slice = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
         except (FsError, TimeoutError):
             return

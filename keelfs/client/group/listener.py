@@ -110,7 +110,7 @@ class MemberListener:
             self._tasks.start(self._serve(MemberChannel(sock, self._threads, self._settings.silence_s)))
 
     async def _serve(self, channel: MemberChannel) -> None:
-        task = asyncio.current_task()  # noqa: TID251  # no operation runs this
+        task = asyncio.current_task()  # noqa: TID251  # always runs in a task
         assert task is not None
         try:
             _mark_used(self._strangers, task, self._strangers_max)

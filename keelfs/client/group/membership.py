@@ -66,7 +66,7 @@ class GroupMembership:
     async def find(self, key: bytes, wait_s: float) -> CacheMember | None:
         """Return the member with this key, waiting up to `wait_s` for it to appear in the list. Return None if it does not."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):  # noqa: TID251  # no operation runs this
+            async with asyncio.timeout(wait_s):  # noqa: TID251  # always runs in a task
                 while key not in self.members and not self.refusal:
                     await self._changed.wait()
         return self.members.get(key)

@@ -41,7 +41,7 @@ class Rights:
             return False
         check = pb.CheckBlocks(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
         try:
-            async with asyncio.timeout(self._wait_s), self._requests:  # noqa: TID251  # no operation runs this
+            async with asyncio.timeout(self._wait_s), self._requests:  # noqa: TID251  # always runs in a task
                 if self.is_known(ref):
                     return True
                 count = (await self._meta.read(pb.Request(check_blocks=check))).readable_blocks

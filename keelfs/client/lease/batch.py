@@ -25,8 +25,8 @@ _DIRECTORIES_FULL: Final = 64
 #: A batch is full at this much inline data, which leaves room for the files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: A batch is full once the callers' groups and the bytes of ACLs add up to this, which is half of the work that the service
-#: allows for a run. The other half is left for files with different modes.
+#: A batch is full once the callers' groups and the bytes of ACLs add up to this. The service counts each twice, so this is half
+#: of the work that it allows for a run. The other half is left for files with different modes.
 _WORK_FULL: Final = RUN_WORK_MAX // 4
 # Whether the setuid and setgid bits survive depends on the order of a file's changes, which is lost when they are merged.
 _SET_ID: Final = 0o6000

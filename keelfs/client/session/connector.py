@@ -142,7 +142,7 @@ class Connector:
                 for waiting in filter(None, self._events.before_stream.ask()):
                     # The wait has a timeout, because it may be blocked by a request that itself needs the stream.
                     with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(CACHED_S):  # noqa: TID251  # no operation runs this
+                        async with asyncio.timeout(CACHED_S):  # noqa: TID251  # always runs in a task
                             await waiting
                 answered_before = self._receiver.answered
                 outcome = await self._receiver.serve(stream)

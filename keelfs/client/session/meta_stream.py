@@ -133,7 +133,7 @@ async def _open(
     """Try once to connect and attach. Return None if the node has closed a TLS connection at once, without an answer."""
     stream, began_s = None, lease_time()
     try:
-        async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
+        async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
             stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
             # The lease counts from here, after the connect. A busy node can delay a connection for longer than a lease lasts.
             asked_s = lease_time()
@@ -164,7 +164,7 @@ async def round_trip_s(address: Address, timeout_s: float) -> float | None:
     The kernel's measurement is used, because a busy process would add its own delays.
     """
     with contextlib.suppress(OSError):  # includes TimeoutError
-        async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
+        async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
             transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)
         with contextlib.closing(transport):
             info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)

@@ -67,7 +67,7 @@ class Standby:
     async def _open(self, address: Address, request: pb.Standby, timeout_s: float) -> _Connection | None:
         if self._access.refusal(address) is None:
             with contextlib.suppress(TimeoutError, Disconnected):
-                async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
+                async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
                     tls = self._tls()
                     stream = await ClientStream.connect(address.host, address.port, tls)
                     await stream.stand_by(request)

@@ -36,7 +36,7 @@ def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextMa
             return
         try:
             async with clients:
-                async with asyncio.timeout(_REQUEST_TIMEOUT_S):  # noqa: TID251  # no operation runs this
+                async with asyncio.timeout(_REQUEST_TIMEOUT_S):  # noqa: TID251  # always runs in a task
                     query = json.loads(await reader.readline())
                 await _answer(statistics, query, reader, writer)
         except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:
