@@ -8,10 +8,10 @@ There are three such checks. The mount option default_permissions covers everyth
 - Before a change of permissions, the kernel checks its cached owner and group, however old they are. So `check_owner` checks
   again.
 
-A caller's privileges are its capabilities in the mount's user namespace, in which this process runs. The uid of a request does
-not reveal them: root may have dropped capabilities, and other users may have some. A process in its own user namespace has all
-capabilities there, but those count only in `check_owner`. A caller's entry in /proc is reliable while the caller waits for our
-answer, because its PID cannot be reused and its credentials cannot change.
+Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
+show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
+capabilities there, and they count only in `check_owner` and, with the option `idmap`, in `may_open`. What /proc shows of a
+caller is reliable while it waits for our answer: its PID cannot be reused, and its credentials cannot change.
 """
 
 from __future__ import annotations

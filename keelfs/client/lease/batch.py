@@ -26,9 +26,8 @@ _DIRECTORIES_FULL: Final = 64
 #: A batch is full at this much inline data, which leaves room for the data of its files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: The service limits the work of a run, which grows with the number of the callers' groups and the size of ACLs. A batch is
-#: full once these add up to this value, which uses half of the service's limit. The other half is left for files with different
-#: modes.
+#: A batch is full once the callers' groups and the bytes of ACLs add up to this. The service counts each twice, so this is half
+#: of the work that it allows for a run. The other half is left for files with different modes.
 _WORK_FULL: Final = RUN_WORK_MAX // 4
 # The setuid and setgid bits. A change that sets them is not merged, because whether they survive depends on the order of the
 # file's changes, and merging loses that order.
