@@ -21,7 +21,7 @@ async def opened(flags: int, *answers: object) -> tuple[Any, int]:
     """Return an adapter whose next operations return `answers`, and an open file handle."""
     driver = pytest.importorskip("keelfs.fuseclient.pyfuse3_driver")
     adapter = driver.Adapter(Mock(root=1, entry_ttl_s=0), asyncio.Event(), None, acl=False)
-    vars(adapter).update(_ask=AsyncMock(side_effect=[Opened(7, False, False), *answers]), _attributes=Mock())
+    vars(adapter).update(_invoke=AsyncMock(side_effect=[Opened(7, False, False), *answers]), _attributes=Mock())
     return adapter, (await adapter.open(INO, flags, HIDDEN)).fh
 
 
