@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from keelfs.core import entry as ops
-from keelfs.core import footprint, invariants, reads
+from keelfs.core import footprint, invariants, keys, reads
 from keelfs.core.footprint import CHANGE_INODES, GROUP
 from keelfs.core.model import Limits
 from keelfs.metaserver.lease import headroom
@@ -17,6 +17,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.run_messages import files_of, run_of_files
 from tests.kit.servers.samples import state
 from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
 from tests.unit.metaserver.access.intruder import Intruder
 from tests.unit.metaserver.access.neighbourhood import MIB, Street, journal, lease, recalls
 
@@ -51,6 +52,8 @@ async def test_a_batch_with_one_invalid_file_is_refused_whole(street: Street, de
     await lease(eve)
     if delivery == "late":
         make_late(street)
+        # The leader deletes the lease's claim in the background, which would look like an effect of a refused batch.
+        await until(lambda: not any(store.scan(keys.CLAIM)))
     their_ino, their_slice = [(await admin.change(allocate_ids=pb.AllocateIds(kind=kind, count=1))).first_id for kind in (1, 2)]
     used_slice = reads.read_slices(store, street.other.file, 0, 1).chunks[0][0].slice
     cases: list[tuple[dict[str, Any], int]] = [
