@@ -336,8 +336,8 @@ def _with_attached(
 def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms: Terms) -> None:
     """Raise ClientError if the option idmap cannot be used.
 
-    With idmap, kernel/idmap.py has to guess the uids of callers, so no permission may depend on those uids. A takeover cannot
-    change the option, because it is negotiated with the kernel only once.
+    With idmap, kernel/idmap.py has to guess the uids of callers, so permissions must not depend on those uids. A takeover
+    cannot change the option, because it is negotiated with the kernel only once.
     """
     if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
         raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")

@@ -88,7 +88,7 @@ class Disk:
         _run("mount", "-o", "loop,errors=remount-ro", self._image, self.place)
 
     def remount(self) -> None:
-        """Unmount, check and mount the file system, as a reboot does. No process may be using it. Raises DiskError."""
+        """Unmount, check and mount the file system, as a reboot does. It must not be in use. Raises DiskError."""
         for attempt in range(_UNMOUNT_ATTEMPTS):
             try:
                 _run("umount", self.place)
@@ -175,7 +175,7 @@ class Disk:
     def lose_power(self) -> bool:
         """Simulate a power loss, and return whether the synced witness survived and the unsynced one did not.
 
-        Call `prepare_witnesses` first. No process may be using the disk. Raises DiskError.
+        Call `prepare_witnesses` first. The disk must not be in use. Raises DiskError.
         """
         _ioctl(self.place, _SHUTDOWN, _NO_FLUSH)
         self.remount()

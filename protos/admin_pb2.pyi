@@ -532,7 +532,7 @@ class Quota(_message.Message):
     soft_exceeded_since_ns: _builtins.int
     """Since when a soft limit has been exceeded, or 0 if none is."""
     grace_left_s: _builtins.int
-    """While a soft limit is exceeded, the rest of the grace period. Once it is negative, the usage may not grow."""
+    """While a soft limit is exceeded, the rest of the grace period. Once it is negative, the usage must not grow."""
     trash_bytes_used: _builtins.int
     """The size of what the trash keeps for this account. Set only with limits."""
     trash_inodes_used: _builtins.int

@@ -349,7 +349,7 @@ class Shared(_message.Message):
 
     IS_PRIVATE_FIELD_NUMBER: _builtins.int
     is_private: _builtins.bool
-    """The session may hold the inodes exclusively, so no other session may use the shared leases."""
+    """The session may hold the inodes exclusively, so other sessions must not use the shared leases."""
     def __init__(
         self,
         *,

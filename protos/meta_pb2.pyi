@@ -823,7 +823,7 @@ class OwnerCheck(_message.Message):
     gid: _builtins.int
     """The change fails with EPERM unless the inode still has this group."""
     clears_setgid: _builtins.bool
-    """The caller may not set or keep the setgid bit."""
+    """The caller is not allowed to set or keep the setgid bit."""
     def __init__(
         self,
         *,

@@ -74,7 +74,10 @@ class StateMachine(Protocol):
         """Advance the index past an internal log entry (a new leader's no-op, a membership). The digest does not change."""
 
     def mark(self, index: int, payload: bytes) -> None:
-        """Handle a marker (`propose_marker`): digest the whole state at `index` while later entries are applied."""
+        """Handle a marker (`propose_marker`): digest the state as of `index`, while later entries are applied.
+
+        `payload` can limit the digest to a key range.
+        """
 
     @property
     def digest(self) -> bytes:
@@ -217,8 +220,10 @@ class ClusterControl(Protocol):
         """Log a marker for StateMachine.mark; returns its index."""
 
     def report_state(self, index: int, digest: bytes) -> None:
-        """Report the digest of this node's whole state at the marker `index`. A node that differs from a majority of the voters
-        stops permanently."""
+        """Report this node's digest for the marker at `index`, which covers the whole state or a key range.
+
+        A node whose digest differs from that of a majority of the voters stops permanently.
+        """
 
     def state_reports(self, index: int) -> Mapping[str, bytes]:
         """The digests reported for the marker `index` while this node leads, by node name."""

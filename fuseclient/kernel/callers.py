@@ -110,7 +110,7 @@ def is_exiting(pid: int) -> bool:
 
 
 def was_killed(pid: int) -> bool:
-    """Whether a thread is exiting because of a signal. False if we cannot see the thread, or may not trace it."""
+    """Whether a thread is exiting because of a signal. False if we cannot see the thread, or are not allowed to trace it."""
     return _parse_stat_if_exiting(pid, parse_killed)
 
 

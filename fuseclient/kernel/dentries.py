@@ -185,7 +185,7 @@ class Dentries:
         return self._until_s.get(directory, 0.0)
 
     def has_cached(self, directory: int) -> bool:
-        """Whether a name in the directory may not have expired."""
+        """Whether a name in the directory might still be unexpired."""
         return self._until_s.get(directory, 0.0) > self._clock()
 
     def cached_names(self, directory: int) -> Iterator[bytes] | None:

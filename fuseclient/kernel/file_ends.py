@@ -95,7 +95,7 @@ class FileEnds:
             self.old_sizes.pop(nodeid, None)
 
     def is_deferred(self, nodeid: int) -> bool:
-        """Whether the file is in a round, during which no invalidation of it may be sent."""
+        """Whether the file is in a round, during which invalidations of it must not be sent."""
         return nodeid in self._rounds
 
     def begin_wait(self, nodeid: int, pid: int) -> None:

@@ -10,8 +10,8 @@ request until the outdated names are dropped. No new system call can see these n
 
 A system call that was already past the gate also checks permissions, but with the directory locked. Its GETATTR must not be
 held, because the drop needs that lock. Both kinds of GETATTR look identical, and only the caller's kernel stack tells them
-apart. If the mount may not read the stack, the caller waits until the gate has been closed for CACHED_S. With the default
---entry-cache, the names have expired by then.
+apart. If the mount is not allowed to read the stack, the caller waits until the gate has been closed for CACHED_S. With the
+default --entry-cache, the names have expired by then.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CLOSE_AFTER_S: Final = 0.02
 class Gates:
     """The gates of one mount.
 
-    While any gate is closed, no answer may carry cacheable attributes. If the kernel cached those of a gated directory, it
+    While any gate is closed, answers must not carry cacheable attributes. If the kernel cached those of a gated directory, it
     would stop sending the GETATTR that the gate holds.
 
     `pending` returns futures for the name notifications that are queued so far. `invalidate` drops a directory's attributes.

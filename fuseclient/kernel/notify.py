@@ -343,7 +343,7 @@ class KernelNotifier:
             self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_entry(self, parent: int, name: bytes) -> None:
-        """Expire a name that may not have changed."""
+        """Expire a name that might not have changed."""
         if not self._note_directory_change(parent):
             return
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
@@ -458,7 +458,7 @@ class KernelNotifier:
     def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
         """Start to drop the pages of a byte range. Returns a future for the drop, or None if it is done."""
         if self.ends.is_deferred(nodeid):
-            # No invalidation may be sent during a round of file_ends.py. Wait for the full drop that follows the round.
+            # Invalidations must not be sent during a round of file_ends.py. Wait for the full drop that follows the round.
             return self.pages.dropped(nodeid)
         key = (nodeid, offset, length)
         self._ranges.put(key, inval_range(*key))

@@ -76,7 +76,7 @@ class CallerWatch:
         self._pending = pending
         self._ctx = ctx
         self._release = release
-        self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
+        self._seen_s: dict[int, float] = {}  # requests that the kernel might not interrupt, and when a check first saw them
         self._is_closed = False
 
     def interrupted(self, unique: int) -> None:

@@ -2,7 +2,7 @@
 
 - An open for reading gets the file's local copy as its backing file, unless the inode is already open without a backing file
   (handles.py).
-- While the inode has a backing file, the kernel requires the same one for all other opens. Opens that may not read the copy
+- While the inode has a backing file, the kernel requires the same one for all other opens. Opens that must not read the copy
   directly get direct I/O, so their reads and writes still reach the mount. Only their memory mappings use the copy.
 - If a file's copy is in use, a change on this mount returns only after the copy is updated. A change by another mount is
   acknowledged after the update, or after ACKNOWLEDGE_S at the latest.

@@ -278,7 +278,7 @@ class Copies:
         return True
 
     def drop(self, copy: LocalCopy) -> None:
-        """Remove a copy. No handle or mapping may be using it."""
+        """Remove a copy. It must not be in use by a handle or a mapping."""
         if self.table.get(copy.ino) is copy:
             del self.table[copy.ino]
             self.in_use.pop(copy.ino, None)

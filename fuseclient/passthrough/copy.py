@@ -324,7 +324,7 @@ class LocalCopy:
                 start, end, is_own = remaining[-1]
                 stop = min(end, start - start % _STEP_BYTES + _STEP_BYTES)
                 data = await self._read(start, stop)
-                # The file changed during the read, so the bytes may not match `layout`.
+                # The file changed during the read, so the bytes might not match `layout`.
                 if not self._is_layout_current(layout):
                     return False
                 if is_own:

@@ -3,7 +3,7 @@
     mkdir, create, put, unlink, rmdir, rename, write, append, truncate, mode, touch, mark, sync    value: see `after`
     look    value: paths; result: [every path that is there, {path: entry or null} for each path in value]
 
-No change may be refused, because each is valid after its predecessors. A read (`look`) must show the state after one of the
+Changes must not be refused, because each is valid after its predecessors. A read (`look`) must show the state after one of the
 changes, and reads must be monotonic. With `coherent`, a read must show the latest state. Otherwise it must include everything
 up to the last `sync`. `put` creates, writes and closes a file: once it completes, the file is whole or absent, but never empty.
 

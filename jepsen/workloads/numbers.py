@@ -1,4 +1,4 @@
-"""The unique IDs workload: files are constantly created and removed, and no inode number may repeat."""
+"""The unique IDs workload: files are constantly created and removed, and inode numbers must not repeat."""
 
 from __future__ import annotations
 

@@ -118,7 +118,7 @@ def _text(value: object) -> str:
 def _is_writable(directory: Path) -> bool:
     """Return whether the directory, or its nearest existing ancestor, is writable.
 
-    The default cache directory may not be, because a container's user often has no home directory.
+    The default cache directory might not be, because a container's user often has no home directory.
     """
     nearest = next(path for path in (directory, *directory.parents) if os.path.exists(path))
     return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)

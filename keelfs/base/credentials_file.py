@@ -22,7 +22,7 @@ _SECRET: Final = re.compile(rb"^[^#=\n]*(?<!_TLS)_(KEY|TOKEN|SECRET)\s*=", re.MU
 
 def read_credentials(path: Path) -> dict[str, str]:
     """Return the variables in a credentials file. Raises ClientError if it is unreadable, or not protected from other users."""
-    from dotenv import dotenv_values  # here: most commands have no such file
+    from dotenv import dotenv_values  # lazy import: most commands have no such file
 
     try:
         with path.open(encoding="utf-8") as file:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 async def wait_at_most(event: asyncio.Event, limit_s: float) -> None:
     """Return when the event is set, or after `limit_s`."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(limit_s):  # noqa: TID251  # operations may not import this module
+        async with asyncio.timeout(limit_s):  # noqa: TID251  # operations must not import this module
             await event.wait()
 
 
@@ -28,6 +28,6 @@ class Notifier(asyncio.Event):
     async def until(self, is_done: Callable[[], bool], limit_s: float | None = None) -> None:
         """Wait until `is_done()` is true, rechecking after each `notify_all`. Return after `limit_s` at the latest."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):  # noqa: TID251  # operations may not import this module
+            async with asyncio.timeout(limit_s):  # noqa: TID251  # operations must not import this module
                 while not is_done():
                     await self.wait()

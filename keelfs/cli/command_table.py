@@ -20,7 +20,7 @@ class CommandEntry(NamedTuple):
     setting_options: tuple[type[SettingOptions], ...] = ()
     usage_code: int = ExitCode.USAGE
     failure_code: int = ExitCode.FAILURE
-    sets_up: bool = False  # The command initializes the directory of --data. If it fails, no server may start there.
+    sets_up: bool = False  # The command initializes the directory of --data. If it fails, a server must not start there.
 
 
 class GroupEntry(NamedTuple):

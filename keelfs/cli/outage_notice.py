@@ -45,7 +45,7 @@ def _report_outages(words: Sequence[str], ended: threading.Event) -> None:
 
 
 def _unreachable_at(word: str) -> list[str]:
-    from keelfs.client.commands.attributes import UNREACHABLE  # here: `keelfs --version` needs none of these imports
+    from keelfs.client.commands.attributes import UNREACHABLE  # lazy import: `keelfs --version` does not need these
     from keelfs.config.target import located, mount_of
 
     with contextlib.suppress(OSError, ClientError):

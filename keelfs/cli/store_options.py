@@ -30,7 +30,10 @@ class StoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class DownloadOptions:
-    """The store options of a cache group member without a mount, which never uploads and leaves timeouts to its readers."""
+    """The store options of `keelfs client cache`, which runs a cache group member without a mount.
+
+    Such a member never uploads, and leaves timeouts to the clients that read from it.
+    """
 
     download_limit: Annotated[str, _limit("from")] = ""
 

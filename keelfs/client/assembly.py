@@ -99,7 +99,8 @@ class ClientConfig:
     def cache_owner(self) -> str:
         """The name under which this client sets the size limit of a cache directory.
 
-        A client may lower a limit that was set under the same name. The name is empty for programs that use the Python API.
+        A client may lower a limit that was set under the same name. A mount overrides this property with its mount point.
+        Programs that use the Python API keep the empty name.
         """
         return ""
 
@@ -397,7 +398,7 @@ async def _join_group(
 ) -> CacheGroup | None:
     if config.group is None:
         return None
-    from keelfs.client.group.cache_group import CacheGroup  # here: most mounts need none of its imports
+    from keelfs.client.group.cache_group import CacheGroup  # lazy import: most mounts need none of its imports
 
     seed = await group_seed(cache, place)
     group = CacheGroup(config.group, seed, meta, store, settings, cache, store.urls)

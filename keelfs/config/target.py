@@ -194,7 +194,7 @@ def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
 
 
 def _is_forbidden(path: str | Path) -> bool:
-    """Whether this user may not read a file, such as the machine's key that /etc/keelfs/keelfs.toml names."""
+    """Whether this user is not allowed to read a file, such as the machine's key that /etc/keelfs/keelfs.toml names."""
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
     except OSError as error:  # other errors are reported when the file is used

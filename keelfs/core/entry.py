@@ -114,8 +114,8 @@ ROOT: Final = Cred(0, 0, skip_checks=True)
 class OwnerCheck:
     """The outcome of a mount's local check of a change that only the inode's owner may make.
 
-    `uid` and `gid` are the owner and group on which the mount based its decision. `clears_setgid` is set if the caller may not
-    set or keep the setgid bit.
+    `uid` and `gid` are the owner and group on which the mount based its decision. `clears_setgid` is set if the caller is not
+    allowed to set or keep the setgid bit.
     """
 
     uid: int | None = None

@@ -267,7 +267,7 @@ def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
 def _creators(parent: Inode | None, cred: Any) -> list[int]:
     """Return the user and the groups that a new inode in `parent` may be charged to.
 
-    The caller's group is always included, because the leader may not know yet that the directory is setgid.
+    The caller's group is always included, because the leader might not know yet that the directory is setgid.
     """
     inherited = [GROUP + parent.gid] if parent is not None and parent.mode & stat.S_ISGID else []
     return [cred.uid, GROUP + cred.gid, *inherited]

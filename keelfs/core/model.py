@@ -151,7 +151,7 @@ class Extent(NamedTuple):
 
 
 class SessionRecord(NamedTuple):
-    """A client's session. Its results up to `acked_seq` have been deleted, and may not be requested again."""
+    """A client's session. Its results up to `acked_seq` have been deleted, and must not be requested again."""
 
     session: int
     volume: int
@@ -171,8 +171,8 @@ class Volume(NamedTuple):
     root: Ino
     settings_json: str
     created_ns: int
-    destroyed: bool  # being removed; no session may attach
-    loading: bool = False  # being loaded from a dump; no session may attach
+    destroyed: bool  # being removed; sessions cannot attach
+    loading: bool = False  # being loaded from a dump; sessions cannot attach
     away: bool = False  # another Raft group owns it, and its keys are arriving or leaving; queries do not find it
 
     @property

@@ -100,7 +100,7 @@ def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:
 
 
 class _Slot:
-    """Reads and writes the receipt of one ticket. Raises FsError if the session may not have receipts."""
+    """Reads and writes the receipt of one ticket. Raises FsError if the session is not allowed to have receipts."""
 
     def __init__(self, txn: WriteTxn, ctx: Context, ticket: bytes) -> None:
         value = txn.get(keys.session(ctx.session))
@@ -182,7 +182,7 @@ def _stored_generation(txn: ReadTxn, volume: int) -> Generation | None:
 
 
 def _current_generation(txn: ReadTxn, volume: int, now_ns: int) -> Generation:
-    """Return the generation for new receipts, which may not be stored yet."""
+    """Return the generation for new receipts, which might not be stored yet."""
     if (stored := _stored_generation(txn, volume)) is None:
         return Generation(1, now_ns)
     return stored if now_ns < stored.began_ns + GENERATION_NS else Generation(stored.number + 1, now_ns)

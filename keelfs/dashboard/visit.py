@@ -110,7 +110,7 @@ class Visit:
     async def volumes(self) -> list[str]:
         """Return the names of the volumes that the visitor can select. Operators and mirrors get the largest first.
 
-        A tenant with a grant for all volumes gets an empty list, because tenants may not list volumes.
+        A tenant with a grant for all volumes gets an empty list, because tenants are not allowed to list volumes.
         """
         if self.has([Role.OPERATOR, Role.MIRROR]):
             volumes = sorted(await self.ask(questions.VOLUMES), key=lambda volume: -volume.bytes_used)

@@ -256,7 +256,7 @@ class Tree:
                 return None if attr is None or is_directory(attr) else await self.open(attr)
 
     async def attribute(self, attr: Attr, name: bytes) -> bytes:
-        """The value of an extended attribute; empty if it is missing or may not be read."""
+        """The value of an extended attribute; empty if it is missing or reading it is not allowed."""
         if not lacks_xattrs(attr):
             with ignoring(errno.ENODATA, errno.EACCES, *GONE):
                 return await result_of(self._files.attributes.getxattr(attr.ino, name, self._caller))

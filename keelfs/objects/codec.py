@@ -39,7 +39,7 @@ class Codec:
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the volume is encrypted. If so, no plaintext may be written to a disk."""
+        """Whether the volume is encrypted. If so, plaintext must not be written to a disk."""
         return self.data_key is not None
 
     def is_plain(self, block_id: BlockId) -> bool:

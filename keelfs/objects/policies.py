@@ -85,7 +85,7 @@ def require(url: str, prefixes: Collection[str], say: Callable[[str], None], key
 def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[PolicyFinding]:
     if is_local(url):
         return []
-    from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
+    from keelfs.objects.cloud.store import CloudStore  # lazy import: its libraries take a tenth of a second to load
 
     findings: list[PolicyFinding] = []
     failure = f"the store has not answered within {limit_s:g} s"

@@ -37,7 +37,7 @@ class _Pack:
     async def _store(self, tree: TransferTree, directory: int) -> None:
         await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
-        # O_EXCL keeps the pack from getting this directory's storage class, which may not apply to files in other directories.
+        # O_EXCL keeps the pack from getting this directory's storage class, which might not apply in other directories.
         with await tree.create_unnamed(directory, 0o600, os.O_EXCL) as pack_file:
             await pack_file.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)

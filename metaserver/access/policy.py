@@ -38,7 +38,7 @@ LINES_PER_NAME_MAX: Final = 5
 
 
 class Denied(MetaserverError):
-    """The caller may not do this. The message is for the caller."""
+    """The caller is not allowed to do this. The message is for the caller."""
 
 
 class DeniedToken(Denied):

@@ -214,7 +214,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         return relay.Route((leader.admin,), lambda: not is_automatic or self.leader_admin() == leader.admin)
 
     def _other_group(self, method: str, request: object, grants: tuple[Grant, ...]) -> int:
-        """Return the Raft group that must answer; 0 if it is this one, or if the caller may not learn the volume's group."""
+        """Return the Raft group that must answer; 0 if it is this one, or if the caller must not learn the volume's group."""
         is_local = isinstance(request, admin_pb2.ListGroupsRequest) and request.local
         if method in OF_CATALOG and self._resources.config.group != FIRST and not is_local:
             return FIRST

@@ -115,7 +115,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if not request.force and await self._fence_source(mirror_info, follower):
             await self._catch_up(follower)
             complete = True
-        async with follower.proposing:  # no entry of the source may be applied between this check and EndMirror
+        async with follower.proposing:  # the source's entries must not be applied between this check and EndMirror
             mirror_info = mirror.find(self._txn)
             if mirror_info is None:
                 raise AdminError(errno.EINVAL, "no-mirror", "another command has just promoted this cluster")

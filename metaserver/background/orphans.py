@@ -53,7 +53,7 @@ class Orphans:
         self._arrived: set[int] = set()  # volumes that have moved here, and whose open files are not known yet
         self._orphans: set[int] = set()
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became reapable
-        self._reaping: set[int] = set()  # orphans in a proposed Reap that may not be fully removed yet
+        self._reaping: set[int] = set()  # orphans in a proposed Reap that might not be fully removed yet
         self._grace = True
         self._grace_ended = Notifier()
         self._wake = asyncio.Event()

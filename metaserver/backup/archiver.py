@@ -277,7 +277,7 @@ class Archiver:
     async def may_repair(self, timeline: Timeline) -> bool:
         """Return whether this leader may repair the timeline.
 
-        It may not if another server has become the writer, because that server may have deleted objects on purpose. Raises
+        It must not if another server has become the writer, because that server may have deleted objects on purpose. Raises
         ReplicationError or one of FAILURES, in particular if this leader or its cluster was replaced.
         """
         await in_thread(partial(timeline.require_own, may_be_lost=True))

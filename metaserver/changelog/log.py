@@ -198,7 +198,7 @@ class Changelog:
         self._news.notify_all()
 
     def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
-        """Start again from `base`, because the state was replaced. The records before it are not available. No `write` may be
+        """Start again from `base`, because the state was replaced. The records before it are not available. `write` must not be
         running."""
         self._pending, self._writing = [], []
         self.pending_bytes = 0
@@ -224,7 +224,7 @@ class Changelog:
             raise StoreError(f"the changelog cannot be written: {error}") from error
 
     def shrink(self, size: int) -> None:
-        """Try to free `size` bytes on disk. No `write` may be running. Raises OSError."""
+        """Try to free `size` bytes on disk. `write` must not be running. Raises OSError."""
         self._segments.shrink(size, self._clock_ns() - int(RECENT_S * 1e9))
 
     def written(self) -> None:

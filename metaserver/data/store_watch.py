@@ -73,7 +73,7 @@ class StoreWatch:
         return bool(self._lost)
 
     def why_barred(self, volume: int, session: int = 0) -> str:
-        """Why the session may not change the volume; empty if it may."""
+        """Why the session is not allowed to change the volume; empty if it may."""
         return self._lost.get(volume) or (self._reported[session][1] if session in self._reported else "")
 
     def refusal(self, item: Item, volume: int) -> str:

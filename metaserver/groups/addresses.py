@@ -1,4 +1,4 @@
-"""Where the Raft groups listen. Each group's ports are PORTS above those of the group before it, on every node."""
+"""The addresses of the Raft groups. On every node, a group's port numbers are the previous group's plus the constant PORTS."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def of_group(resources: ServerResources, number: int) -> GroupAddresses:
     shared = [node for node in members if number == FIRST or record is None or not record.nodes or node.name in record.nodes]
     if not shared and FIRST not in (own, number):
         return of_group(resources, FIRST)
-    # No name may match in a mirror, whose catalog lists the nodes of its source. Use all nodes then.
+    # A mirror's catalog lists the nodes of its source, so it is possible that no name matches. Use all nodes then.
     shared = shared or list(members)
     return GroupAddresses(
         number,

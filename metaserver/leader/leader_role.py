@@ -68,7 +68,7 @@ class LeaderRole:
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        # A caching client that names its process may be trying several nodes, and may not use this stream. Unless it takes
+        # A caching client that names its process may be trying several nodes, and might not use this stream. Unless it takes
         # exclusive leases, it counts as connected only in `on_client_frame`.
         is_searching = stream.acknowledges and stream.process
         if stream.leases or not (is_searching or stream.keeps_pages):

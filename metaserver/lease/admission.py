@@ -362,7 +362,7 @@ class Admission:
         else:
             scope = owner_scope(stream.volume, owners)
             cost_bytes = (charge.cost_bytes or footprint.cost_bytes(self._txn, kind, message)) + restored_bytes
-            # This change follows journal changes that may not be applied yet, and that may alter the file's owner or size. So
+            # This change follows journal changes that might not be applied yet, and that may alter the file's owner or size. So
             # also charge all owners that the session has reserved, which are the only ones that its journal can set. For a
             # chown, add one window, which is the most that the file can have grown.
             if request.after:

@@ -218,7 +218,7 @@ class Lessor:
         return not open_elsewhere and not self.admission.is_changing(file.ino)
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
-        """Return a new lease on the directory, not yet entered in the table, or None if the session may not have one now."""
+        """Return a new lease on the directory, not yet entered in the table, or None if the session cannot have one now."""
         session, volume, table = stream.session, stream.volume, self.table
         if not self._is_eligible(stream, directory) or not table.is_available(session, volume, directory.ino):
             return None

@@ -1,6 +1,6 @@
 """Starts the recall of a file or a tree to the default storage class, and measures its progress. mover.py does the work.
 
-The state may not know that a slice is archived (core/lifecycle/slice_classes.py). So a command's first request sets
+The state might not know that a slice is archived (core/lifecycle/slice_classes.py). So a command's first request sets
 `check_all`, which checks every slice in the store. Later requests mostly just measure the progress.
 """
 

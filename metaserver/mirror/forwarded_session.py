@@ -122,7 +122,7 @@ class ForwardedSession:
         return bool(self._held)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
-        # Use the source's encoding settings. The mount gets its slice numbers from the source, and this mirror may not have
+        # Use the source's encoding settings. The mount gets its slice numbers from the source, and this mirror might not have
         # received the data key for those slices yet.
         attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
         attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited

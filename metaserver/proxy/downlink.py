@@ -5,7 +5,8 @@ and limits, but sends no invalidations on it. For invalidations, all mounts of t
 the *watcher*. A change that concerns a watcher waits until the proxy has applied the change, and the proxy's mounts have
 dropped the old state.
 
-The link has a lease, like a mount. The lease outlasts the connection, because the proxy may not notice the disconnect at once.
+The link has a lease, like a mount. The lease outlasts the connection, because the proxy might not notice the disconnect
+at once.
 """
 
 from __future__ import annotations

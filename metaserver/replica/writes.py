@@ -12,7 +12,7 @@ Rules
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
- - An operation that needs a newer format than the state has is refused with ENOSYS, because some nodes may not support it.
+ - An operation that needs a newer format than the state has is refused with ENOSYS, because some nodes might not support it.
  - An operation that is sent again may have taken effect already. It is never refused here, so that it gets its first result.
  - A refusal because of damage is returned only after a majority is known to have the same damage. If only this node is damaged,
    the operation has succeeded on the other nodes, and this node stops before it returns the refusal.

@@ -142,7 +142,7 @@ class Reservations:
             self._change(pool, needed_bytes + extra_bytes)
             pool.grants += 1
             if extra_bytes:
-                # The session may not need the extra quota. Reset its confirmation, so that it can be asked to return that
+                # The session might not need the extra quota. Reset its confirmation, so that it can be asked to return that
                 # quota.
                 pool.confirmed_s = -math.inf
             return pool.number, needed_bytes + extra_bytes

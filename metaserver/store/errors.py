@@ -41,4 +41,4 @@ class StoreMissing(StoreError):
 
 
 class WouldBlock(StoreError):
-    """A nonblocking read needs a page that may not be in memory."""
+    """A nonblocking read needs a page that might not be in memory."""

@@ -94,13 +94,13 @@ class LayeredStore:
 
     @property
     def dirty_keys(self) -> int:
-        """The number of keys in memory that may not be on disk yet."""
+        """The number of keys in memory that might not be on disk yet."""
         frozen = self._frozen
         return len(self._hot.changes) + (len(frozen.changes) if frozen is not None else 0)
 
     @property
     def dirty_bytes(self) -> int:
-        """The approximate memory of the changes that may not be on disk yet."""
+        """The approximate memory of the changes that might not be on disk yet."""
         return self._hot.memory_bytes + (self._frozen.memory_bytes if self._frozen is not None else 0)
 
     @property
@@ -131,7 +131,7 @@ class LayeredStore:
         return merged
 
     def without_blocking(self, work: Callable[[], _T]) -> _T:
-        """Run `work`, in which `get` and `scan` raise WouldBlock instead of waiting for the disk. No scan may outlast it."""
+        """Run `work`, in which `get` and `scan` raise WouldBlock instead of waiting for the disk. Scans must not outlast it."""
         self._resident.begin()
         try:
             self._bottom = self._resident
@@ -205,7 +205,7 @@ class LayeredStore:
         """Replace this state with `incoming`, which must be finished. `index_applied` and `index_durable` become its index, and
         views are closed. A crash at any moment leaves one state or the other. Bound methods stay valid, scans do not.
 
-        No checkpoint or entry may be in progress. After StoreError, `incoming.adopted` says whether the state was replaced.
+        Never call it during a checkpoint or entry. After StoreError, `incoming.adopted` says whether the state was replaced.
         """
         check_applied(self.index_applied, incoming.index)
         self._resident.forget()

@@ -64,8 +64,8 @@ def is_admissible(name: str, incarnation: str, membership_index: int, membership
     member = membership.get(name)
     if member is not None and member.incarnation == incarnation:
         return True
-    # A new node knows no members yet, and a lagging node may not know the current leader. If such a node refused unknown peers,
-    # it could never receive the membership that lists these peers.
+    # A new node knows no members yet, and a lagging node might not know the current leader. If such a node refused unknown
+    # peers, it could never receive the membership that lists these peers.
     return not membership.members or membership_index > membership.index
 
 

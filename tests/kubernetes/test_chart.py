@@ -193,7 +193,7 @@ def test_adding_replicas_does_not_restart_metadata_pods() -> None:
     assert three["template"] == five["template"]
 
 
-def test_changing_the_charts_backup_values_does_not_restart_the_metadata_pods(tmp_path: Path) -> None:
+def test_changing_the_backup_values_of_the_chart_does_not_restart_the_metadata_pods(tmp_path: Path) -> None:
     store, restore = "s3://safe?region=a&endpoint=https://b", "0123456789abcdef-2@1970-01-01T00:00:01"
     defaults, configured = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
     assert defaults["StatefulSet", "keelfs-meta"] == configured["StatefulSet", "keelfs-meta"]
@@ -210,7 +210,7 @@ def test_changing_the_charts_backup_values_does_not_restart_the_metadata_pods(tm
 
 
 @pytest.mark.full
-def test_only_the_metadata_pods_init_container_mounts_the_recovery_key() -> None:
+def test_only_the_init_container_of_the_metadata_pod_mounts_the_recovery_key() -> None:
     assert [key for key, manifest in managed().items() if "keelfs-recovery" in json.dumps(manifest)] == [
         ("StatefulSet", "keelfs-meta")
     ]

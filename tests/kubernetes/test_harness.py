@@ -24,7 +24,7 @@ with running() as cluster:
 
 
 @pytest.mark.usefixtures("tools")
-def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
+def test_a_cluster_holds_no_copy_of_the_mount_of_another_test(home: Path) -> None:
     linux.mount("tmpfs", home, "tmpfs")
     try:
         cluster, keeper = start_keeper(outlives_us=False)

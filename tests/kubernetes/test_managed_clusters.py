@@ -16,7 +16,7 @@ from tests.kubernetes.harness.site import ADDRESS, ROOT
 from tests.kubernetes.mount_pods import ClaimMount
 
 _SECRET = "a-secret-of-the-gateway"
-#: Nothing listens there. The store is exempt, and no other connection may use a proxy.
+#: Nothing listens there. The store is exempt, and other connections must not use a proxy.
 _PROXY = "http://127.0.0.1:1"
 _GET = """
 import sys, urllib.request

@@ -144,7 +144,7 @@ def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes:
 
 
 @pytest.mark.full
-def test_reinstalling_on_a_lost_clusters_store_waits_and_then_restores(own_kubernetes: Kubernetes) -> None:
+def test_reinstalling_on_the_store_of_a_lost_cluster_waits_and_then_restores(own_kubernetes: Kubernetes) -> None:
     release, work = Release(own_kubernetes), own_kubernetes.new_namespace()
     meta = {"groups": 2, "resources": {"requests": {"cpu": "100m"}}}  # all three disks may end up on one node
     system, chart_values = release.namespace, {"backup": {"store": STORE.replace("keelfs?", "safe?")}, "meta": meta}

@@ -32,7 +32,7 @@ TESTS: Final = (
     "system/api/test_api_access.py",
     "system/api/test_api_calls.py",
     "system/cli/test_cli_profile.py::test_slow_operations_are_traced_and_a_dead_collector_is_harmless",
-    "system/cli/test_cli_profile.py::test_a_mounts_report_and_metrics_count_operations_and_bytes_exactly[kernel]",
+    "system/cli/test_cli_profile.py::test_the_report_and_metrics_of_a_mount_count_operations_and_bytes_exactly[kernel]",
     "system/cluster/test_essentials.py",
     "system/dashboard/test_http.py",
     "system/ecosystem/test_fsspec.py",

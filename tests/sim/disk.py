@@ -37,7 +37,7 @@ class SimDisk(FaultyDisk):
                 data[offset] ^= bit
 
     def copy(self) -> SimDisk:
-        """Return an independent copy of the disk. No process may be running on it."""
+        """Return an independent copy of the disk. Processes must not be running on it."""
         disk = SimDisk()
         disk._take(self.killed())
         for path, file in disk.names.items():

@@ -164,7 +164,7 @@ def test_watch_tries_other_nodes_if_one_has_trimmed_the_changelog() -> None:
         assert refused.value.errno == errno.ERANGE
 
 
-def test_watch_reports_a_dead_node_rather_than_another_nodes_trimmed_log() -> None:
+def test_watch_reports_a_dead_node_rather_than_the_trimmed_log_of_another_node() -> None:
     """After "unavailable" a reader resumes, whereas "trimmed" would make it start over."""
     short, dying = Node("a"), Node("b")
     short.changelog_start, dying.dies = 5, True

@@ -207,4 +207,4 @@ def _running_servers() -> list[Path]:
                 with contextlib.suppress(OSError):
                     if (path := descriptor.readlink()).match(str(LOCK)):
                         data_dirs.add(path.parent.parent)
-    return sorted(data for data in data_dirs if os.path.exists(data / LOCK))  # a container's paths may not exist here
+    return sorted(data for data in data_dirs if os.path.exists(data / LOCK))  # a container's paths might not exist here

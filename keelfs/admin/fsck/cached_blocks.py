@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def directory(cache: Path, settings: VolumeSettings, volume_id: int) -> Path:
     """Return the directory in which a mount with this cache keeps the volume's blocks."""
-    from keelfs.client.assembly import cache_identity  # here: it brings all of a mount along
+    from keelfs.client.assembly import cache_identity  # lazy import: it loads all the code of a mount
 
     return Path(directory_of(cache, cache_identity(settings, volume_id)))
 

@@ -58,7 +58,8 @@ class FsckOptions:
     processes: Processes = field(default_factory=Processes)
     part: Part = WHOLE  # the part of the objects that `deep` reads
     saved: SavedSteps = UNSAVED  # not with `execute`: resuming requires the same state in every run
-    only_objects_of: frozenset[int] | None = None  # check these volumes' own objects: no metadata, and no imported objects
+    # If set, check only the objects of these volumes. The metadata and the objects that were imported in place are skipped.
+    only_objects_of: frozenset[int] | None = None
 
 
 def run(source: StateSource, options: FsckOptions, progress: Progress, notify: Callable[[str], None]) -> Findings:
@@ -241,7 +242,11 @@ def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
 def _restore(
     store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, options: FsckOptions, findings: Findings
 ) -> None:
-    """Restore a bad object if the cache has an intact copy. O6 is excluded, because the cache may hold the same wrong bytes."""
+    """Restore a bad object if the cache has an intact copy.
+
+    An object that was imported in place (O5) is not restored. Nor is one that matches its checksums but not its digest (O6),
+    because the cache might hold the same wrong bytes.
+    """
     may_help = fault.number not in ("O5", "O6")
     cached_copy = cached_blocks.intact_copy(cache, table.names, fault.key) if cache is not None and may_help else None
     if cached_copy is not None:

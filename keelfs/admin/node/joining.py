@@ -87,7 +87,7 @@ def promote(
         reply = leader.members(at_leader=True)
         member = find(reply, name)
         if member is None:
-            # Any node may answer, and one that has just started may not know the new member yet.
+            # Any node may answer, and one that has just started might not know the new member yet.
             if clock() < known_by_s:
                 sleep(_POLL_S)
                 continue

@@ -100,7 +100,7 @@ def _may_have_open(pid: int, file: Path) -> bool:
 def stop_holders(locks: Iterable[Path]) -> None:
     """Send SIGTERM to the processes that hold these lock files, and wait until they exit.
 
-    Raises ClientError if a holder cannot be identified or does not exit in time, and PermissionError if it may not be signaled.
+    Raises ClientError if a holder cannot be identified or does not exit in time, and PermissionError if signaling it is denied.
     """
     with contextlib.ExitStack() as stack:
         waiting = {}

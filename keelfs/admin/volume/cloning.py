@@ -153,7 +153,7 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
 
 
 async def _connect(source: ClonePath, target: ClonePath) -> CommandSession:
-    """Attach at the deepest directory that holds both mounts, because a grant may not allow a higher one."""
+    """Attach at the deepest directory that holds both mounts, because a grant might not allow a higher one."""
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
         return await attach(source.text, url, "file clone")

@@ -49,7 +49,7 @@ class HeldByUser(dict[int, int]):
 class FairTurns:
     """A semaphore that gives each free slot, or *turn*, to the waiting user who holds the fewest.
 
-    A user who holds no turn may take one of a few extra turns. Otherwise that user would have to wait for a running request to
+    A user without a turn can take one of a few extra turns. Otherwise that user would have to wait for a running request to
     finish, which takes seconds on a slow link.
     """
 

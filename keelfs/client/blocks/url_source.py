@@ -132,8 +132,8 @@ class UrlSource:
     async def _ask_of_file(self, request: Callable[[], pb.Request], description: str) -> pb.Response:
         """Send a request about one of a file's objects.
 
-        If the server reports the object as missing, send the journal and retry, because the server may not have the file's new
-        extents yet.
+        If the server reports the object as missing, send the journal and retry, because the server might not have the file's
+        new extents yet.
         """
         try:
             return await self._ask(request(), description)

@@ -104,7 +104,7 @@ class FileData(Protocol):
     async def require_online(self, offset: int, length: int) -> None:
         """Read a sample of the range, and raise FsError if it is archived.
 
-        Asking the servers is not enough. They may not know what is archived after a restore, or if a lifecycle rule of the
+        Asking the servers is not enough. They might not know what is archived after a restore, or if a lifecycle rule of the
         bucket has archived the objects.
         """
 

@@ -173,7 +173,7 @@ class Attributes:
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
         change.cred.CopyFrom(cred_of(caller))
         if valid & FATTR_SIZE:
-            # Check the handle here, because after a takeover the file may not be among this process's open files.
+            # Check the handle here, because after a takeover the file might not be among this process's open files.
             self._cache.handles.require_unfenced(fh or 0)
             change.size = changes.size
         if changes.atime_ns or changes.mtime_ns or changes.ctime_ns:
@@ -334,7 +334,7 @@ class Attributes:
     async def _number_for_command(self, ino: int) -> bytes:
         """Return the inode number for a `keelfs` command, which will pass it to the servers.
 
-        The journal is sent first, because the servers may not know the inode yet.
+        The journal is sent first, because the servers might not know the inode yet.
         """
         if self._meta.connected and (drained := self._meta.drained()) is not None:
             await drained

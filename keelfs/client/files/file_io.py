@@ -503,7 +503,7 @@ class FileIo:
     async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Send a change of a file's contents to the metadata service. The caller holds `file.exclusive`.
 
-        Dirty data is stored first, because the change must apply on top of it, and no later commit may set the times back.
+        Dirty data is stored first, because the change must apply on top of it, and later commits must not set the times back.
         """
         if file.dirty:
             await file.store()

@@ -69,8 +69,8 @@ class KeptPages:
     def _may_keep(self, file: OpenFile) -> bool:
         """Return whether the kernel may keep a file's pages while the mount is disconnected.
 
-        The service must have the pages' version, and no other mount may have written the file while it was open. After such a
-        write, the kernel may ask for the file's size during the outage. Dropping the pages later would make the kernel ignore
+        The service must have the pages' version, and other mounts must not have written the file while it was open. After such
+        a write, the kernel may ask for the file's size during the outage. Dropping the pages later would make the kernel ignore
         the answer.
         """
         attr = file.attr

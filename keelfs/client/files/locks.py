@@ -161,7 +161,7 @@ class Locks:
             # Log before sending. Otherwise a crash could leave a granted lock that the successor does not know of.
             if self.log is not None:
                 self.log.locking(key, fh)
-            if wait and (drained := self._meta.drained()) is not None:  # the service may not know the file yet
+            if wait and (drained := self._meta.drained()) is not None:  # the service might not know the file yet
                 await drained
             response = await (self._wait(request) if wait else self._meta.change(request))
             attr = bytes(response.attr)

@@ -19,8 +19,8 @@ _RECORDS_PER_KEY: Final = 1 << 16
 class RecordCipher:
     """Encrypts one direction of a connection. Not thread-safe.
 
-    Both ends create a RecordCipher from the same `secret` and `purpose`, which no other direction or connection may share. The
-    methods match those of Cipher, but number the records automatically.
+    Both ends create a RecordCipher from the same `secret` and `purpose`, which must be unique to a direction and connection.
+    The methods match those of Cipher, but number the records automatically.
     """
 
     __slots__ = ("_cipher", "_key", "_number")

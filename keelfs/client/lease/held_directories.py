@@ -224,7 +224,7 @@ class HeldDirectories:
             # The service adds and evicts entries of the trash even under a lease (invariant L1). It may have done so since the
             # request, or be about to, for a removal that is still in the journal.
             is_outdated |= lease.ino in self._invalidated or self.journal.reached(self._trash_gate) is not None
-        # No local changes may be made until a failed journal has been replayed.
+        # Local changes must not be made until a failed journal has been replayed.
         if is_outdated or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
@@ -235,7 +235,7 @@ class HeldDirectories:
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
             self.note_trash_listing(lease.ino)
-        # The directory's own record is current, but the records of touched files may not be.
+        # The directory's own record is current, but the records of touched files might not be.
         self.hand_over(touched - self.state.directories.keys())
         self.trim()
 
@@ -312,7 +312,7 @@ class HeldDirectories:
         # Until the service has the removal, it would answer as if the inode still existed. The removal is not in the journal
         # yet, so `journal.last` would be too low.
         self.gate = self.state.version
-        # The service may not know that the file is open, and would free its data. This frame arrives ahead of the removal.
+        # The service might not know that the file is open, and would free its data. This frame arrives ahead of the removal.
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 

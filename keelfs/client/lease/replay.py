@@ -4,7 +4,7 @@ The changes are sent again one by one. If the service refuses a change again, th
 
     a name cannot be created    the inode gets another name. It keeps its number, so later changes of it apply as they are
     contents cannot be changed  this and all later changes of the file go into a copy (files/set_aside.py)
-    a rename or link fails      no later change may remove or replace the file at its old name
+    a rename or link fails      later changes must not remove or replace the file at its old name
     anything else               the change is skipped, with a warning. It has no data
 
 A change that was not applied, such as a chmod, may have been meant to keep other users out of a file or a directory. That inode

@@ -95,7 +95,7 @@ def _token_names(token: bytes) -> list[str]:
 
 
 def _certificate_names(certificate: bytes) -> list[str]:
-    from cryptography import x509  # here, because it loads slowly and is needed only after a renewal
+    from cryptography import x509  # lazy import: it loads slowly and is needed only after a renewal
 
     try:
         names = x509.load_pem_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName)

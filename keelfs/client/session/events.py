@@ -86,7 +86,7 @@ class SessionEvents:
         #: in effect, or None if they already are.
         self.in_effect: Event[[Sequence[pb.Notification]], Awaitable[None] | None] = Event()
         #: Asked before invalidations are acknowledged. Listeners return whether the invalidations affect a file that is open
-        #: here, although the service may not know that yet.
+        #: here, although the service might not know that yet.
         self.holds_follow: Event[[Sequence[pb.Notification]], bool] = Event()
         #: Asked before changes wait for this mount's turn in a lease rotation. Listeners return whether the kernel has cached
         #: names in this directory.

@@ -113,7 +113,7 @@ class IdRanges:
         allocation.add_done_callback(self._on_allocated)
 
     def _on_allocated(self, allocation: asyncio.Future[pb.Response]) -> None:
-        # An allocation from before `clear` belongs to the old session, whose numbers the new session may not use.
+        # An allocation from before `clear` belongs to the old session, whose numbers the new session must not use.
         is_current = allocation is self._allocation
         if is_current:
             self._allocation = None

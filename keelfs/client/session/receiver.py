@@ -138,7 +138,7 @@ class FrameReceiver:
 
     def frame(self, frame: pb.ServerFrame) -> None:
         lease, now_s = self.lease, lease_time()
-        # Check the lease before using the frame. If the process was suspended, the frame may be stale, and the timer may not
+        # Check the lease before using the frame. If the process was suspended, the frame may be stale, and the timer might not
         # have fired yet. Dropping the frame is safe, because its requests are sent again.
         if now_s >= lease.lapses_s and self._end_if_lapsed():
             return

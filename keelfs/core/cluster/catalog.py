@@ -132,7 +132,7 @@ def group(txn: ReadTxn, number: int) -> Group | None:
     """Return the group with this number, or None.
 
     A damaged record gives a group without nodes or a founder, so that the revocation of a grant still waits for that group to
-    confirm it. Such a group may run on any node, but no node may bootstrap it.
+    confirm it. Such a group may run on any node, but nodes must not bootstrap it.
     """
     value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
     try:

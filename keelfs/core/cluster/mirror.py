@@ -1,4 +1,4 @@
-"""Mirroring: the state follows another cluster's state, record by record. The key MIRROR stores the progress.
+"""Mirroring: a mirror applies the changelog records of another cluster, its source. The key MIRROR stores the progress.
 
     MIRROR    version u8 | index u64 | digest 16 | time of the last record i64 | JSON: {"cluster": ..., "source": ...,
     "halted": ..., "store": [...], "through": ..., "volumes": [...], "site": ...}
@@ -64,8 +64,8 @@ class MirrorStoreRecord(NamedTuple):
     If `whole` is set, the store has all data that the metadata referred to at source index `index`. Otherwise the initial copy
     is still in progress, and `index` is the mirror's position when the store was configured.
 
-    `only` lists what is copied, as VOLUME or VOLUME/INODE (chosen.py); empty means everything. `incomplete` lists the volumes
-    that lack blocks despite `whole`, as in positions.Holdings.
+    `only` lists what is copied, as VOLUME or VOLUME/INODE (chosen.py); empty means everything. `incomplete` lists the
+    exceptions to `whole`: the volumes with blocks that could not be copied.
     """
 
     url: str
@@ -174,7 +174,10 @@ def complete_up_to(txn: ReadTxn) -> tuple[int, int]:
 
 
 def holdings(txn: ReadTxn, mirror: Mirror) -> positions.Holdings:
-    """Describe what the mirror holds up to the index that `complete_up_to` returns, with at most COVERS_MAX volumes."""
+    """Describe which metadata and data the mirror holds, as of the index that `complete_up_to` returns.
+
+    The result's `covers` names only volumes that are copied entirely, and at most COVERS_MAX of them.
+    """
     covers: Sequence[str] = ()
     if mirror.store is not None and mirror.store.whole:
         covers = mirror.store.only or (positions.ALL,)
@@ -248,7 +251,7 @@ def follow(
 
     A result has `count` 1 and the items' results in `parts` if the record was applied, and `count` 0 if it was a duplicate. The
     errors are EINVAL if the record is not the next one or this is not a mirror, EIO if the mirror is halted, and EROFS at the
-    fence. None is a point at which to pause, as in machine.steps.
+    fence. The iterator also yields None where the caller can pause, as machine.steps does.
 
     `apply` receives the source's fence, if any. The fence and the MIRROR key are read only once per call, and MIRROR is written
     only once. This matters because a record often holds a single change, and must cost no more here than at the source.

@@ -30,7 +30,7 @@ class Phase(enum.IntEnum):
     COPYING = 1
     ARRIVED = 2  # served here, but no objects are deleted yet, because the source's mirrors may still show the volume
     PAUSED = 3
-    HANDED_OVER = 4  # the target owns the volume, but may not know that yet
+    HANDED_OVER = 4  # the target owns the volume, but might not know that yet
     LEAVING = 5  # the target serves the volume, and its keys are being removed here
     ARRIVING = 6
     DISCARDING = 7  # the keys of an earlier attempt are being removed

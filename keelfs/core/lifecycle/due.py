@@ -8,7 +8,7 @@ Rules
    applies to the unit as a whole, and a move to each of the unit's files.
  - A rule with keep=N *keeps* the units that are not superseded: no rule with the same action touches them. A unit is also kept
    if a symbolic link points to it, and that link is in the unit's directory, in the directory above, or in another unit.
- - If a rule with keep=N is a removal, no other rule may remove a part of a unit that it matches.
+ - If a rule with keep=N is a removal, other rules must not remove a part of a unit that it matches.
  - Directories, sockets, FIFOs and devices are removed only as part of a unit. The kernel uses the last three without sending a
    request, so their age means nothing.
 

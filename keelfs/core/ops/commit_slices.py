@@ -15,7 +15,7 @@ A pack is a slice that holds the data of several files. The first commit of a pa
 unless the pack still has an owner, and the new range comes after all ranges committed so far.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
-inline data, unless it is encrypted). No commit may leave more than SPILL_CHUNK_MAX inline bytes in a chunk (EOPNOTSUPP).
+inline data, unless it is encrypted). A commit must not leave more than SPILL_CHUNK_MAX inline bytes in a chunk (EOPNOTSUPP).
 
 EFBIG if a chunk would exceed its limits; the client must compact it first. E2BIG if the commit spans several chunks and is more
 work than about two full ones; the client must commit the chunks separately.

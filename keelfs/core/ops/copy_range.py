@@ -2,8 +2,8 @@
 
 Result: inode (the target), other (the source), count (the bytes copied).
 
-Fewer bytes than requested are copied if the source ends, the target may not grow further, or one operation's limit is reached.
-At or beyond the source's end, nothing is copied or changed. Holes are copied as holes. Ranges in the same file may not overlap
+Fewer bytes than requested are copied if the source ends, the target cannot grow further, or one operation's limit is reached.
+At or beyond the source's end, nothing is copied or changed. Holes are copied as holes. Ranges in the same file must not overlap
 (EINVAL). Every copy is charged in full to its volume.
 
 If a chunk would hold too much inline data, the result is EOPNOTSUPP, and the caller reads and writes the bytes instead. Data in

@@ -1,4 +1,4 @@
-"""Root's access to a directory of a KeelFS volume without a mount, through one session and an admin client.
+"""Accesses a directory of a KeelFS volume as the root user. Instead of a mount, it uses one session and an admin client.
 
 This is the boundary at which FsError becomes CsiError. Paths begin at the volume's root. Symbolic links are never followed.
 """
@@ -139,7 +139,7 @@ class ControllerTree:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred()))
         response = await self._await_response(self._session.change(request), (errno.EEXIST, *GONE), None)
-        # Do not report a lost quota alone, because each claim gets its own quota anyway.
+        # Report what the clone did not keep, unless that is only the quota: each claim gets its own quota anyway.
         if response and response.losses != Losses().add([Loss.QUOTA]).encode():
             report(Losses().add_encoded(response.losses, b"the source claim"))
 
@@ -178,7 +178,7 @@ class ControllerTree:
     async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
         """Remove a tree in one step, if the path still resolves to `ino`.
 
-        `skip_trash` is ignored if the grant covers only a directory, because such a grant may not bypass the trash.
+        `skip_trash` is ignored if the grant covers only a directory, because such a grant is not allowed to bypass the trash.
         """
         skip = skip_trash and not self.terms.confined
         with ignoring(*GONE, of=ClientError):

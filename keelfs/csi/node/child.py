@@ -116,7 +116,7 @@ def _fetch(file: int, size: int) -> bool:
     Returns False if the mount cannot do that, and the caller then reads the file instead. Small files are always read instead,
     because reading makes the mount prefetch the rest of their directory.
     """
-    from concurrent.futures import ThreadPoolExecutor  # here: the other calls start faster without it
+    from concurrent.futures import ThreadPoolExecutor  # lazy import: the other calls start faster without it
 
     with contextlib.suppress(OSError), ThreadPoolExecutor(_FETCHES) as threads:
         for first in range(0, size, 1024 * _PIECE_BYTES):

@@ -176,7 +176,7 @@ def _file_system_container(
 ) -> Json:
     """Return the container that serves a claim.
 
-    The container reads the volume's URL from the Secret when it starts, because the claim may not be bound yet.
+    The container reads the volume's URL from the Secret when it starts, because the claim might not be bound yet.
     """
     overrides = {
         key: value for layer in (template.defaults, claim_settings.mount_attributes()) for key, value in layer.items() if value

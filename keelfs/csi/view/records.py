@@ -225,7 +225,7 @@ class Limit(NamedTuple):
     """A quota or the capacity of a KeelFS volume, of which at least 90% is used. The KeelFS servers report these."""
 
     volume: str
-    path: str | None  # without a slash at either end; None if the visitor may not know it
+    path: str | None  # without a slash at either end; None if the visitor is not allowed to know it
     mark: str  # if this quota is the size of a PersistentVolume, that volume's `mark`; otherwise ""
     unit: str  # "bytes" or "inodes"
     is_reached: bool

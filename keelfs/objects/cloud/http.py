@@ -138,7 +138,7 @@ def ca_bundle() -> str | None:
 
 
 def aws_config() -> str:
-    """Return the path of the AWS config file, which may not exist."""
+    """Return the path of the AWS config file, which might not exist."""
     return os.path.expanduser(os.environ.get("AWS_CONFIG_FILE", "~/.aws/config"))
 
 

@@ -47,7 +47,7 @@ meta:
   antiAffinity: required  # preferred: pods may share a node, and then fail together
   minReadySeconds: 10  # pause between two pods in a rolling update
   sessionTtl: 120s  # how long a mount pod may be down before its session expires
-  deleteDelay: 30s  # how long deleted data is kept; an older dump may not load completely
+  deleteDelay: 30s  # how long deleted data is kept; an older dump might not load completely
   keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
   resources:  # for each Raft group

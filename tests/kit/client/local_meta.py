@@ -160,7 +160,7 @@ class LocalMeta:
         )
         with mock.patch.object(Share, "paced", _unpaced):  # otherwise a stall of this process would make `begin` yield
             self._live, self._stream = _run_synchronously(beginning)
-        self._stream.lane.share.allowance = UNLIMITED._replace(turn_s=math.inf)  # no request may wait for a later turn
+        self._stream.lane.share.allowance = UNLIMITED._replace(turn_s=math.inf)  # requests must not wait for a later turn
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self.session.id, self.session.secret = attached.session, attached.secret
         self.attachment = replace(self.attachment, limited=attached.limited)

@@ -62,7 +62,10 @@ class Keys:
 
     @functools.cached_property
     def certs(self) -> Path:
-        """A certificate directory with a copy of the CA, because all servers of this user share the original."""
+        """A separate directory for issuing certificates, with a copy of the CA.
+
+        The CA's own directory is not used, because all servers that this user runs share it.
+        """
         files = own_certificates.remembered(self.cluster.address.split(","))
         assert files is not None
         (copy := self.path.with_suffix(".certs")).mkdir()

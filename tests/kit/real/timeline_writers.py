@@ -13,7 +13,7 @@ from tests.kit.waiting import DEADLINE_S, wait_for
 def replaced_writers(archive: Archive, groups: Sequence[int], within_s: float = DEADLINE_S) -> Iterator[None]:
     """Assert that a cluster started in this context records a new writer in each Raft group's newest timeline.
 
-    The writers of the earlier timelines must not change. No server may be running when the context begins.
+    The writers of the earlier timelines must not change. All servers must be stopped when the context begins.
     """
     before = {
         (group, timeline): name

@@ -135,7 +135,7 @@ def requests_about(target: Sample, own: Sample, slice_id: int) -> dict[str, Any]
 
 
 def other_requests(target: Sample) -> dict[str, Any]:
-    """Return requests for the operations that name no inode, or that skip the inodes that they may not use."""
+    """Return requests for the operations that name no inode, or that skip the inodes that they are not allowed to use."""
     return {
         "confirm": pb.Confirm(),
         "admin_call": pb.AdminCall(),

@@ -174,7 +174,7 @@ class Harness:
             yield admin_pb2_grpc.AdminStub(grpc_channel)
 
     async def make_volume(self, name: str = "vol", *, uid: int = 0, **settings: Any) -> admin_pb2.Volume:
-        """Create a volume whose root belongs to `uid`. The Python API acts as this process's user, who may not be root."""
+        """Create a volume whose root belongs to `uid`. The Python API acts as this process's user, who might not be root."""
         text = json.dumps({"store": "file:///tmp/nowhere"} | settings)
         async with self.admin_stub() as stub:
             volume = await stub.CreateVolume(admin_pb2.CreateVolumeRequest(name=name, settings_json=text, uid=uid))

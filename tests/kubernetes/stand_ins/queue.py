@@ -24,7 +24,7 @@ class Duty:
     kind: ResourceKind
     is_due: Callable[[Json], Any]
     act: Callable[[Json], Awaitable[None]]  # raises ClientError to be called again
-    failure: str  # the reason of the event that reports such an error
+    failure: str  # the `reason` field of the Kubernetes event that reports a ClientError from `act`
     #: An object is queued immediately only if the value of this function changes.
     watched: Callable[[Json], Any] = lambda resource: resource["metadata"]["resourceVersion"]
 

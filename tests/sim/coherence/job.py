@@ -1,6 +1,6 @@
 """The ranks of a job, which share one directory and also talk to each other directly.
 
-Once one mount has shown a change, no other mount may show the older state, even if the change has not returned yet (invariant
+Once one mount has shown a change, the others must not show the older state, even if the change has not returned yet (invariant
 L12).
 """
 

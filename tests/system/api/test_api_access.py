@@ -85,7 +85,7 @@ def test_a_grant_maps_the_user_and_allows_quotas_only_below_its_directory(cluste
         wait_for(lambda: errno_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
 
 
-def test_a_tenants_watch_hides_paths_outside_its_directory(cluster: Cluster) -> None:
+def test_the_watch_of_a_tenant_hides_paths_outside_its_directory(cluster: Cluster) -> None:
     team = Team(cluster, "watcher")
     with keelfs.Volume(team.url, **certificate(team)) as volume, volume.watch() as changes:
         (team.whole / "old").rename(cluster.mountpoint / "outside")

@@ -175,7 +175,7 @@ def test_random_calls_give_the_same_results_through_the_api_and_a_mount(
     url: str, here: Path, users: tuple[User, ...], leases: bool, budget: Budget
 ) -> None:
     missing = {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"}
-    for _ in range(10):  # a single round may not produce all of these errors
+    for _ in range(10):  # a single round might not produce all of these errors
         for seed in budget.seeds():
             (top := here / str(seed)).mkdir()
             differences, errors = as_user(ROOT, partial(compare, f"{url}/{seed}", top, seed, 500, users, leases))

@@ -197,7 +197,7 @@ def test_cluster_recover_restores_service_from_one_surviving_node(well: LocalClu
     assert process.returncode == 2
     assert "last index" in process.stdout
     assert "nothing was changed" in process.stderr
-    assert "keep `groups`" in process.stderr  # the survivor may not know of a Raft group on other nodes
+    assert "keep `groups`" in process.stderr  # the survivor might not know of a Raft group on other nodes
     process = well.run("cluster", "recover", "--data", survivor, "--yes-i-accept-data-loss")
     assert (process.returncode, "access that was withdrawn" in process.stderr) == (0, True), process.stderr
     for name in ("n1", "n3"):

@@ -38,7 +38,7 @@ echo "exit code $?"
 def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster, home: Path) -> None:
     for name in ("sbin", "boot"):
         (home / name).mkdir()
-    keelfs("client", "install-mount-helper", "--dir", home / "sbin", "--force")  # root may not own the checkout
+    keelfs("client", "install-mount-helper", "--dir", home / "sbin", "--force")  # root might not own the checkout
     (home / "env").write_text("KEELFS_LOG_FORMAT=json\n")
     (home / "env").chmod(0o600)
     files = own_certificates.remembered([cluster.address])

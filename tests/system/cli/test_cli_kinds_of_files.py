@@ -101,7 +101,7 @@ def link(here: Path) -> Path:
         "file remove P",
     ],
 )
-def test_no_command_follows_a_tenants_link(link: Path, here: Path, tmp_path: Path, command: str) -> None:
+def test_no_command_follows_the_link_of_a_tenant(link: Path, here: Path, tmp_path: Path, command: str) -> None:
     code, output = run(command, link / "data", here, tmp_path)
     assert code
     assert "symbolic link" in output

@@ -78,7 +78,7 @@ def mount(cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Path, str]:
 
 
 @pytest.mark.full
-def test_a_mounts_report_and_metrics_count_operations_and_bytes_exactly(mount: tuple[Path, str]) -> None:
+def test_the_report_and_metrics_of_a_mount_count_operations_and_bytes_exactly(mount: tuple[Path, str]) -> None:
     path, address = mount
     before = report_of(path)
     (here := path / f"counted-{path.name}").mkdir()

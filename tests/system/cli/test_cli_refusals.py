@@ -234,7 +234,7 @@ def test_numbers_that_would_overflow_their_fields_are_refused(refused: Refused, 
 
 
 @pytest.mark.full
-def test_a_store_may_not_be_on_a_keelfs_mount_or_hidden_by_one(refused: Refused, cluster: Cluster, home: Path) -> None:
+def test_a_store_must_not_be_on_a_keelfs_mount_or_hidden_by_one(refused: Refused, cluster: Cluster, home: Path) -> None:
     """Otherwise a mount could deadlock by accessing its store through itself."""
     (home / "link").symlink_to(cluster.mountpoint)
     for path in (cluster.mountpoint, cluster.mountpoint / "new/objects", home / "link/objects"):

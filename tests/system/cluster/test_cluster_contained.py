@@ -56,7 +56,7 @@ class FailingCluster(Cluster):
     def wait_for_failure(self) -> list[str]:
         """Wait until a majority has exited, stop the cluster, and return the nodes whose logs advise `cluster waive`.
 
-        The last node may not fail by itself, because it cannot commit the entry without the others.
+        The last node might not fail by itself, because it cannot commit the entry without the others.
         """
 
         def exited() -> list[str]:

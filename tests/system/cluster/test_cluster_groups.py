@@ -326,7 +326,7 @@ def test_a_mirror_with_its_own_store_keeps_all_groups_files_if_the_source_is_los
                 assert not any("/objects" in volume_info.settings_json for volume_info in client.volumes())
 
 
-def test_a_mirrors_store_and_directory_filter_apply_to_all_its_groups(home: Path) -> None:
+def test_the_store_and_directory_filter_of_a_mirror_apply_to_all_its_groups(home: Path) -> None:
     def stores() -> set[str]:
         return {group["store"].rpartition("/")[2] for group in mirror_groups(mirror)}
 

@@ -40,7 +40,7 @@ def copier_pids(mirror: Cluster) -> list[int]:
     return [int(child) for child in children if b"copy" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
-def test_a_mirror_serves_all_files_and_is_promoted_without_the_sources_store(home: Path) -> None:
+def test_a_mirror_serves_all_files_and_is_promoted_without_the_store_of_the_source(home: Path) -> None:
     rng = random.Random(11)
     with Cluster(home) as cluster:
         cluster.start("--block-size", "1MiB")
@@ -104,7 +104,7 @@ def _load(home: Path, rng: random.Random, stop: threading.Event) -> None:
                 file.write(rng.randbytes(50_000))
 
 
-def test_a_mirrors_store_is_complete_despite_kills_of_its_server_and_copier(home: Path, budget: Budget) -> None:
+def test_the_store_of_a_mirror_is_complete_despite_kills_of_its_server_and_copier(home: Path, budget: Budget) -> None:
     stop = threading.Event()
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.start("--block-size", "1MiB")

@@ -208,7 +208,7 @@ def test_submounts_survive_failing_lookups_while_the_grant_is_revoked(cluster: C
 
 
 def test_two_mounts_that_change_each_others_names_do_not_wait_for_each_other(cluster: Cluster, here: Path) -> None:
-    """Each change holds the directory's lock in its kernel, and expiring a name needs that lock. So no name may stay cached."""
+    """Each change holds the directory's lock in its kernel, and expiring a name needs it too. So names must not stay cached."""
     there = cluster.mount("second") / here.name
 
     def replace(top: Path) -> None:

@@ -250,7 +250,7 @@ def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Pat
 
 
 @pytest.mark.parametrize("flags", [0, NEW_USER], ids=["plain", "own-user-namespace"])
-def test_chmod_drops_setgid_after_another_mount_changed_the_files_group(here: Path, there: Path, flags: int) -> None:
+def test_chmod_drops_setgid_after_another_mount_changed_the_group_of_the_file(here: Path, there: Path, flags: int) -> None:
     (here / "f").touch(0o755)
     os.chown(here / "f", 2000, 2000)
     with open(here / "f", "rb") as file:

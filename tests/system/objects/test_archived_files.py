@@ -1,6 +1,6 @@
-"""How programs and commands handle a file whose objects are archived.
+"""How programs and commands handle a file whose objects are in an archive storage class.
 
-The metadata does not record that they are archived, as after a restore.
+The tests change the class directly in the bucket, so the metadata does not record it. A restore can cause the same situation.
 """
 
 from __future__ import annotations

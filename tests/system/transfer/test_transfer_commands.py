@@ -568,7 +568,7 @@ def test_import_copies_an_object_that_mounts_lack_the_credentials_to_read_in_pla
 
 @pytest.mark.full
 @pytest.mark.rotating(2)
-def test_import_and_export_refuse_the_volumes_own_objects(site: Site, top: Path) -> None:
+def test_import_and_export_refuse_the_objects_of_the_volume_itself(site: Site, top: Path) -> None:
     assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
     assert tree(top) == {}
     (top / "file").touch()

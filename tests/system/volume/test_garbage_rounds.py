@@ -1,6 +1,6 @@
 """Compaction and garbage collection under load, while the server and the client are killed.
 
-No live object may be deleted, and no garbage may remain at the end. `--older-than 0s` removes the safety margin that users
+Live objects must survive, and all garbage must be gone at the end. `--older-than 0s` removes the safety margin that users
 have, because correctness must not depend on it.
 """
 

@@ -263,7 +263,7 @@ def test_processes_on_alternating_mounts_see_each_others_writes(a: Path, b: Path
 
 
 @pytest.mark.parametrize("size", [100, 20_000])
-def test_a_read_across_a_reconnect_sees_another_mounts_truncate(pair: Cluster, a: Path, b: Path, size: int) -> None:
+def test_a_read_across_a_reconnect_sees_a_truncate_by_another_mount(pair: Cluster, a: Path, b: Path, size: int) -> None:
     (a / "f").write_bytes(b"x" * size)
     with open(b / "f", "rb", buffering=0) as open_file, ThreadPoolExecutor(1) as thread:
         assert len(open_file.read()) == size

@@ -1,4 +1,7 @@
-"""The table of verbs, and the order in which a seed runs them. A plan depends on nothing but its seed and that table."""
+"""The table of verbs (the actions that the test can take), and plans (the order in which a run takes them).
+
+A plan depends only on its random seed and on that table.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.system.whole.world import MOUNTS
 class Kind(enum.IntEnum):
     """What a verb may do, which determines what may run concurrently with it."""
 
-    #: System calls on `step.mount`, and the same in the model.
+    #: Makes system calls on `step.mount`, and applies the same operations to the model.
     FILES = enum.auto()
     #: A command that changes or records what programs see. Faults happen meanwhile.
     COMMAND = enum.auto()

@@ -241,7 +241,7 @@ class Run:
         view = WithSnapshots(self.world.txn)
         for number, copy in self.copies.items():
             snapshot = catalog.load_known(self.world.txn, self.world.volume, number)
-            if snapshot.scope is not Scope.USER:  # no session may see it
+            if snapshot.scope is not Scope.USER:  # sessions must not see it
                 assert view.get(keys.inode(namespace.root_of(snapshot))) is None
                 assert not copy or copy_of(SnapshotView(self.world.txn, snapshot), snapshot.directory) == copy, snapshot
             else:

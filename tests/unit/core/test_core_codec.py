@@ -134,7 +134,7 @@ DECODERS: dict[str, Callable[[bytes], Any]] = {
 @pytest.mark.full
 @pytest.mark.parametrize("name", DECODERS)
 @given(value=st.binary(max_size=130) | st.binary(max_size=130).map(lambda tail: b"\x01" + tail))
-def test_decoding_arbitrary_bytes_raises_only_corrupt_state(name: str, value: bytes) -> None:
+def test_decoding_arbitrary_bytes_either_succeeds_or_reports_corruption(name: str, value: bytes) -> None:
     with contextlib.suppress(CorruptState):
         DECODERS[name](value)
 

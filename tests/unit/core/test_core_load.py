@@ -134,7 +134,7 @@ def test_a_dump_with_invalid_owner_limits_is_refused() -> None:
     )
 
 
-def test_load_batches_must_be_in_order_and_are_applied_once() -> None:
+def test_a_load_refuses_an_out_of_order_batch_and_ignores_a_repeated_batch() -> None:
     world, volume = start_load()
     assert put(world, volume, 1, ROOT).errno == errno.EINVAL
     assert put(world, volume, 0, ROOT, file()).count == 1

@@ -115,7 +115,7 @@ def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
     assert not mirror.holdings(source.store, at._replace(store=None)).covers
 
 
-def test_a_mirrors_own_store_is_written_into_the_volume_settings_only_at_promotion() -> None:
+def test_the_store_of_a_mirror_is_written_into_the_volume_settings_only_at_promotion() -> None:
     source = Source()
     for number in range(4):
         change(source, 0, number, 0, 0)

@@ -88,7 +88,7 @@ def test_inline_data_has_a_lower_limit_beyond_the_start_of_a_file(monkeypatch: p
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_random_shared_slices_match_a_byte_level_model(budget: Budget) -> None:
-    """Write random packs over a small range. Every byte must come from its last write, and no freed slice may be referenced."""
+    """Write random packs over a small range. Every byte must come from its last write. Freed slices must be unreferenced."""
     for seed in budget.seeds():
         rng = random.Random(seed)
         world, ino, next_slice = world_with_file()

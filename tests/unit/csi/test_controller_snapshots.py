@@ -69,7 +69,7 @@ async def test_a_failed_csi_snapshot_call_is_retryable_if_the_snapshot_was_creat
 
 
 @pytest.mark.full
-async def test_a_snapshots_restore_size_is_the_capacity_of_its_source(scene: Scene) -> None:
+async def test_the_restore_size_of_a_snapshot_is_the_capacity_of_its_source(scene: Scene) -> None:
     await scene.site.grant("snapshotter", path=b"k8s", snapshots=True)
     assert (await create_snapshot(scene, "empty", secrets=scene.secret("snapshotter"))).size_bytes == MIB
     await scene.fill("k8s/pvc-a/file", MIB // 2)

@@ -299,7 +299,7 @@ async def test_a_dedicated_volume_is_deleted_with_its_objects_unless_it_is_mount
 
 
 @pytest.mark.full
-async def test_a_dedicated_volume_keeps_its_objects_while_a_backup_lists_it(
+async def test_deleting_a_dedicated_volume_keeps_its_objects_until_no_backup_needs_them(
     scene: Scene, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start, admin, store = await scene.state(), scene.secret("admin"), home / "backups"

@@ -269,7 +269,7 @@ def test_dashboard_hints_name_kubernetes_claims_and_do_not_repeat_findings():
         ({"inodes": 999, "inodes_max": 1000}, ("inodes", False)),
     ],
 )
-def test_a_claims_limit_is_shown_as_reached_only_when_writes_would_fail(figures, expected):
+def test_the_limit_of_a_claim_is_shown_as_reached_only_when_writes_would_fail(figures, expected):
     assert limit_of(Limit(**figures))[-2:] == expected
 
 

@@ -64,7 +64,7 @@ def test_the_closed_file_checker_is_undecided_without_a_final_read() -> None:
         kept.check([close(0, "a")])
 
 
-def test_set_aside_files_are_found_through_the_mounts_log(tmp_path: Path) -> None:
+def test_set_aside_files_are_found_through_the_log_of_the_mount(tmp_path: Path) -> None:
     whole = closed_files._contents("0-1-2:100")
     (tmp_path / "a b").write_bytes(whole)
     (tmp_path / "short").write_bytes(whole[:50])

@@ -109,7 +109,7 @@ def test_only_unobserved_changes_of_a_mount_whose_lease_expired_may_be_missing()
     assert trees.check([*operations, waited, *alive], coherent=True), "the author was not away"
 
 
-def test_a_reader_that_is_cut_off_may_not_show_an_old_state() -> None:
+def test_a_reader_that_is_cut_off_must_not_show_an_old_state() -> None:
     *before, last = history(CHANGES)
     assert trees.check([*before, replace(last, returned=8), observation(states(CHANGES)[2], 8.1)], coherent=True)
 

@@ -55,7 +55,7 @@ class Site:
         return [node for node in self.nodes if node.server is not None and not node.leads]
 
     async def mount(self, node: Node, **attach: Any) -> Mount:
-        async def attached() -> Mount | None:  # the node may not have the volume yet, or no link
+        async def attached() -> Mount | None:  # the node might not have the volume yet, or no link
             try:
                 return await node.harness.stranger(Mount).attach(self.volume, acknowledges=True, any_node=True, **attach)
             except Disconnected as refused:

@@ -130,7 +130,7 @@ def test_a_renewal_delays_only_the_changes_after_it() -> None:
 
 
 @pytest.mark.parametrize(("iteration_s", "is_overloaded"), [(1.0, False), (6.0, False), (TICK_S, True)])
-def test_a_mount_is_not_penalized_for_the_servers_own_delays(iteration_s: float, is_overloaded: bool) -> None:
+def test_a_mount_is_not_penalized_for_delays_caused_by_the_server(iteration_s: float, is_overloaded: bool) -> None:
     scene = Scene()
     scene.change(1, stream := scene.stream())
     scene.table.is_overloaded = lambda: is_overloaded

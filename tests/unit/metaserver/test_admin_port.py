@@ -159,7 +159,7 @@ async def test_a_connection_that_sends_no_request_is_closed_after_a_timeout(tmp_
         writer.close()
 
 
-async def test_connections_beyond_the_admin_ports_limit_are_refused_until_one_closes(tmp_path: Path) -> None:
+async def test_connections_beyond_the_limit_of_the_admin_port_are_refused_until_one_closes(tmp_path: Path) -> None:
     async with serving(tmp_path, PortLimits(settled=2)) as port:
         watching = []
         for _ in range(2):

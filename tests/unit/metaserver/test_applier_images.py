@@ -179,7 +179,7 @@ async def test_the_number_of_open_state_captures_is_limited(layered: Node) -> No
     (await layered.applier.capture()).close()
 
 
-async def test_an_installed_image_reproduces_the_senders_state(node: Node, other: Node) -> None:
+async def test_an_installed_image_reproduces_the_state_of_the_sender(node: Node, other: Node) -> None:
     if isinstance(node.store, MemoryStore):  # it cannot read an LMDB file
         other = Node(MemoryStore())
     other.apply(300)
@@ -377,7 +377,7 @@ async def test_an_install_failure_that_keeps_the_old_state_raises_os_error(
 async def test_an_install_failure_after_the_rename_disables_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """In particular, no checkpoint may run: it would write to the old, unlinked file, and the log would then be trimmed."""
+    """In particular, a checkpoint must not run: it would write to the old, unlinked file, and the log would then be trimmed."""
     node = Node(LayeredStore.open(tmp_path / "state"))
     node.apply(5)
     incoming_of = node.store.receive

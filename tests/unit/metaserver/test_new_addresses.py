@@ -57,7 +57,7 @@ def files_of_admin(root):
     return ClientTlsFiles(*(root / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
 
 
-async def test_an_address_change_needs_the_members_own_disk_and_a_usable_address():
+async def test_an_address_change_needs_the_disk_of_that_member_and_a_usable_address():
     before, new = membership.initial(Member("n1", "disk", "a:1", "a:2", "a:3")), Addresses("b:1", "[::1]:2", "b:3")
     assert membership.move(before, {("n1", "disk"): new}).members == (Member("n1", "disk", *new),)
     assert membership.move(before, {("n1", "other disk"): new, ("n2", "disk"): new}) == before

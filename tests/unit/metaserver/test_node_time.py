@@ -69,7 +69,7 @@ def test_a_clock_that_was_behind_keeps_no_credential_alive_after_its_correction(
     assert node.time.earliest_s() == START / 1e9
 
 
-def test_a_mounts_clock_trails_the_leaders_clock_and_goes_back_only_for_a_correction() -> None:
+def test_the_clock_of_a_mount_trails_the_leaders_clock_and_goes_back_only_for_a_correction() -> None:
     passed_ns = 0
     mount = ServerTime(lambda: passed_ns)
     mount.observe(START + DAY)

@@ -33,7 +33,7 @@ async def rush(tmp_path, monkeypatch):
         await until(lambda: nodes.leader_state("n2"))
         leader = nodes.leader_state("n2")
         first, *others = [partial(nodes["n2"].peer, session=attached.session, secret=attached.secret) for attached in before]
-        assert not leader.sessions.is_reconnect_storm  # not before the first resume, because no session may ever return
+        assert not leader.sessions.is_reconnect_storm  # not before the first resume, because sessions might never return
         yield SimpleNamespace(leader=leader, first=await first(), others=others, node=nodes.node("n2"))
 
 

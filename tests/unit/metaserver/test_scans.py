@@ -192,7 +192,7 @@ async def test_scans_are_queued_and_one_user_cannot_take_all_slots(tmp_path, run
 
 
 @pytest.mark.full
-async def test_a_slow_readers_scan_is_stopped_and_resumed_without_missing_a_file(tmp_path, running, monkeypatch):
+async def test_the_scan_of_a_slow_reader_is_stopped_and_resumed_without_missing_a_file(tmp_path, running, monkeypatch):
     monkeypatch.setattr(scan_admin, "SLOW_CALLER_TIMEOUT_S", 0.1)
     async with local_volume(tmp_path) as volume:
         positions = (at for piece in volume.admin.scan(ScanRequest(volume="vol", find={})) for at in piece.position)

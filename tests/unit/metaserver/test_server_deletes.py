@@ -114,7 +114,7 @@ def test_an_idle_log_does_not_delay_deletions_forever():
 
 
 @pytest.mark.full
-def test_tracking_the_logs_progress_takes_bounded_memory():
+def test_tracking_the_progress_of_the_log_takes_bounded_memory():
     queue = Queue()
     deletes = queue.deletes()
     tracemalloc.start()

@@ -237,7 +237,7 @@ async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Sc
     assert (await held.holder.create(b"later")).errno == errno.EROFS
 
 
-async def test_the_leaseholders_own_requests_recall_nothing(held: Scene) -> None:
+async def test_requests_from_the_leaseholder_recall_nothing(held: Scene) -> None:
     for make_request in MUST_RECALL.values():
         if "clone" not in (operation := make_request(held)):
             await ask(held.holder, operation)
@@ -428,7 +428,7 @@ async def test_a_directory_with_too_many_entries_is_not_leased_whole(held: Scene
     assert (answer.errno, answer.detail) == (errno.EAGAIN, "the directory has more than 0 entries")
 
 
-async def test_a_change_marked_as_journaled_cannot_bypass_another_mounts_lease(held: Scene) -> None:
+async def test_a_change_marked_as_journaled_cannot_bypass_the_lease_of_another_mount(held: Scene) -> None:
     late = pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644))
     assert (await held.rival.ask([late]))[0].errno == errno.EAGAIN
     assert (await held.holder.lookup(b"x", held.leased)).errno == errno.ENOENT

@@ -107,7 +107,7 @@ async def test_an_unlinked_file_stays_until_all_mounts_are_back_and_none_has_it_
         await until(lambda: list(reads.orphans(source.txn)) == [still_open])
 
 
-async def test_a_resume_that_races_with_a_moves_pause_does_not_lose_its_session(
+async def test_a_resume_that_races_with_the_pause_of_a_move_does_not_lose_its_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with source_in(tmp_path) as source:
@@ -132,7 +132,9 @@ async def test_a_resume_that_races_with_a_moves_pause_does_not_lose_its_session(
             await resuming
 
 
-async def test_a_clone_interrupted_by_a_moves_pause_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_clone_interrupted_by_the_pause_of_a_move_can_be_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with source_in(tmp_path) as source:
         peer = await source.site.peer()
         top = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"top", mode=0o755)))
@@ -151,7 +153,7 @@ async def test_a_clone_interrupted_by_a_moves_pause_can_be_retried(tmp_path: Pat
         assert invariants.check(source.txn) == []
 
 
-async def test_an_operation_submitted_right_after_a_moves_pause_has_no_effect(tmp_path: Path) -> None:
+async def test_an_operation_submitted_right_after_the_pause_of_a_move_has_no_effect(tmp_path: Path) -> None:
     """Invariant V2. Regression: both are submitted in one loop iteration, and used to share a log entry."""
     async with source_in(tmp_path) as source:
         async with source.site.admin_stub() as stub:
@@ -163,7 +165,7 @@ async def test_an_operation_submitted_right_after_a_moves_pause_has_no_effect(tm
         assert (paused, type(opened)) == (ops.Result(first=1), VolumeFrozen)
 
 
-async def test_a_moves_source_deletes_keys_no_faster_than_it_can_checkpoint(
+async def test_the_source_of_a_move_deletes_keys_no_faster_than_it_can_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the deletions of a large volume fill the memory, and the group delays its other volumes."""

@@ -201,7 +201,7 @@ async def test_the_cost_of_an_operation_does_not_grow_with_its_table(table: str,
     assert costs[1] <= 1.3 * costs[0]
 
 
-def test_merging_a_proxys_watches_into_ranges_does_not_watch_every_inode() -> None:
+def test_merging_the_watches_of_a_proxy_into_ranges_does_not_watch_every_inode() -> None:
     proxy, watched = ProxyWatches(100, set()), range(1, 7000, 7)
     for ino in watched:
         proxy.add(ino)

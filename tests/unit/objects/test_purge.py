@@ -35,7 +35,7 @@ def test_a_purge_keeps_adopted_data_that_backups_still_need(tmp_path: Path) -> N
     assert list(store.list("")) == before
 
 
-def test_a_purge_skips_another_store_nested_below_the_volumes_prefix(tmp_path: Path) -> None:
+def test_a_purge_skips_another_store_nested_below_the_prefix_of_the_volume(tmp_path: Path) -> None:
     store = LocalDir(tmp_path)
     for key in ("v/_backups/clusters/a", "v/safe/_backups/clusters/a", object_key("v/w", 1, 0, 1), "v/w/shared/owner"):
         store.put(key, [b"x"])

@@ -301,7 +301,7 @@ async def test_replay_runs_in_bounded_batches_and_yields_to_the_event_loop() -> 
     await replicator.stop()
 
 
-async def test_a_new_log_starts_after_the_states_applied_index() -> None:
+async def test_a_new_log_starts_after_the_applied_index_of_the_state() -> None:
     disk = FaultyDisk()
     for last in (1000, 1002):  # in the second round, the log already exists
         replicator = await started(disk, Counter(last))

@@ -97,7 +97,7 @@ def test_an_empty_directory_becomes_a_cluster_of_one() -> None:
     assert (raft_log.last_index, raft_log.term, raft_log.voted_for) == (0, 1, "n1")
 
 
-def test_founding_keeps_a_single_nodes_log() -> None:
+def test_founding_keeps_the_log_of_a_single_node() -> None:
     disk = FaultyDisk()
     single_node(disk, 30)
     membership = bootstrap(disk)
@@ -118,7 +118,7 @@ def test_founding_drops_a_log_that_the_state_fully_covers() -> None:
     assert (raft_log.base_index, raft_log.base_term, raft_log.last_index) == (30, 1, 30)
 
 
-def test_founding_on_a_restored_state_uses_the_images_index_and_term() -> None:
+def test_founding_on_a_restored_state_uses_the_index_and_term_of_the_image() -> None:
     disk = FaultyDisk()
     bootstrap(disk, 5000, 17)
     raft_log = opened(disk, 5000, identity=identity_of(disk))
@@ -147,7 +147,7 @@ def test_founding_is_refused_in_the_directory_of_a_cluster_node() -> None:
     assert not disk._handles
 
 
-def test_the_founding_member_needs_this_disks_id_and_a_valid_name() -> None:
+def test_the_founding_member_needs_the_id_of_this_disk_and_a_valid_name() -> None:
     disk = FaultyDisk()
     with pytest.raises(Refused, match="is the disk"):
         found_cluster(disk, DIRECTORY, member("n1"), options=WAL, housekeeper=InlineHousekeeper())
@@ -180,7 +180,7 @@ def test_founding_survives_a_power_loss_at_any_step(state_index: int, state_term
 
 
 @pytest.mark.full
-def test_a_single_nodes_log_survives_a_power_loss_while_a_cluster_is_founded() -> None:
+def test_the_log_of_a_single_node_survives_a_power_loss_while_a_cluster_is_founded() -> None:
     def make() -> FaultyDisk:
         disk = FaultyDisk()
         single_node(disk, 9)

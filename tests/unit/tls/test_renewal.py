@@ -50,7 +50,7 @@ def test_a_server_that_was_off_for_years_renews_before_it_starts(tmp_path: Path)
         Contexts(TlsFiles.of(tmp_path, "n1"))
 
 
-def test_renewal_needs_the_issuing_cas_key_and_stops_at_the_cas_expiry(tmp_path: Path) -> None:
+def test_renewal_needs_the_key_of_the_issuing_ca_and_stops_when_the_ca_expires(tmp_path: Path) -> None:
     node = aged(tmp_path / "keyless", 290)
     node.with_name("ca.key").unlink()
     assert not extend_if_due(node)

@@ -156,7 +156,7 @@ def _direct(
 
 
 def _presigned(signed: str) -> facts.StoreFacts:
-    from keelfs.objects.cloud.url_client import UrlClient  # here: its libraries take a tenth of a second
+    from keelfs.objects.cloud.url_client import UrlClient  # lazy import: its libraries take a tenth of a second to load
 
     def read() -> None:
         with contextlib.suppress(ObjectMissing):

@@ -146,7 +146,7 @@ def profile(
 
 
 def _empty_message(selection: Selection) -> str:
-    """Return the message for an empty result. It echoes the threshold, since users may not expect seconds as its unit."""
+    """Return the message for an empty result. It shows the threshold with its unit, since a bare number means seconds."""
     if selection == Selection():
         return "no operations"
     threshold = f" of {duration_text(parse_duration(selection.slower_than))} or more" if selection.slower_than else ""

@@ -90,7 +90,7 @@ class LiveMount:
     def abort(self) -> None:
         """Abort the FUSE connection through the control file system.
 
-        That file system may not be mounted, so it is mounted in a temporary directory. This uses no child process, which would
+        That file system might not be mounted, so mount it in a temporary directory. This uses no child process, which would
         deadlock: the child would close inherited files on the mount and wait for this process to answer, while this process
         waits for the child.
         """

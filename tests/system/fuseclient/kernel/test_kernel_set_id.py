@@ -23,7 +23,7 @@ PLAIN_USER = 4102
 
 
 def start(folder: int) -> subprocess.Popen[str]:
-    """Start the program as a plain user. It uses the descriptor `folder`, because it may not traverse the path to the mount.
+    """Start the program as a plain user. It uses the descriptor `folder`, because it cannot traverse the path to the mount.
 
     A shell makes the exec. Otherwise this process, which serves the mount, would block until its own child's exec returned.
     """

@@ -357,7 +357,7 @@ def test_a_cache_disk_that_hangs_does_not_stop_the_mount(cluster, model: Model):
 
 @pytest.mark.full
 def test_readers_that_race_with_writers_on_both_mounts_see_no_stale_data(model: Model):
-    """Each writer increments a counter at its own offset. No read may show less than the last write that has returned."""
+    """Each writer increments a counter at its own offset. A read must not show less than the last write that has returned."""
     stop, last_written = threading.Event(), {model.here: 0, model.there: 0}
     offsets = {model.here: 100, model.there: 4 * MIB}
     model.there.write_bytes(bytes(SIZE))

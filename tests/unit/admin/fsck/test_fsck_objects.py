@@ -136,7 +136,7 @@ def test_transient_store_errors_are_retried() -> None:
     assert objects.why_bad(FlakyStore(), names, object_key("v", 1, 0, 1)) == ""  # type: ignore[arg-type]
 
 
-def test_only_the_selected_volumes_objects_are_checked(scene: Scene) -> None:
+def test_only_the_objects_of_the_selected_volume_are_checked(scene: Scene) -> None:
     path_of(scene, 0).unlink()
     assert fsck(scene, FsckOptions(volume="other")).exit_code == FsckExitCode.OK
     assert fsck(scene, FsckOptions(volume="vol")).exit_code == FsckExitCode.LEFT

@@ -172,7 +172,7 @@ def test_missing_or_failing_backups_degrade_the_cluster(status: dict[str, Any], 
     assert message in "".join(map(str, problems))
 
 
-def test_a_foreign_node_at_a_members_address_counts_as_not_answering() -> None:
+def test_a_foreign_node_at_the_address_of_a_member_counts_as_not_answering() -> None:
     cluster = three_nodes()
     cluster.clusters = {"n3": "another"}
     view = view_of(cluster)

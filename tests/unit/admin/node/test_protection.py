@@ -74,7 +74,7 @@ def test_the_data_at_risk_from_a_site_loss_is_reported_for_the_best_mirror(
         ({"own_store": False, "covers": [], "silent_ms": 61_000}, "ok", "mirror-late"),
     ],
 )
-def test_the_sources_health_reflects_the_problems_of_its_mirrors(fields: dict[str, Any], level: str, kind: str) -> None:
+def test_the_health_of_the_source_reflects_the_problems_of_its_mirrors(fields: dict[str, Any], level: str, kind: str) -> None:
     verdict = judge(view_with(mirror(**fields)))
     assert (verdict.level, [finding.kind for finding in (*verdict.problems, *verdict.warnings)]) == (level, [kind])
 

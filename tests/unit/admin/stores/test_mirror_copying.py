@@ -390,7 +390,7 @@ def test_two_former_owners_of_one_bucket_do_not_remove_each_others_copies(mirror
         mirror_store.require_no_other_mirror(mirror.own, mirror.own_volumes())
 
 
-def test_a_volume_that_lives_in_the_mirrors_store_does_not_count_as_copied(mirror: Mirror) -> None:
+def test_a_volume_that_lives_in_the_store_of_the_mirror_does_not_count_as_copied(mirror: Mirror) -> None:
     """This happens when a dump or a backup from before a switchover is loaded after it."""
     mirror.source = mirror.own
     mirror.write(1, 10)
@@ -534,7 +534,7 @@ def test_the_needed_slices_of_two_groups_are_their_union() -> None:
     assert [both.kind(number) for number in (1, 3, 1 << 20, 2, 15, 30, 51, 45, 60)] == kinds
 
 
-def test_a_destroyed_volumes_objects_are_removed_from_the_mirror(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_objects_of_a_destroyed_volume_are_removed_from_the_mirror(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     mirror.write(1, 10)
@@ -682,7 +682,7 @@ IDLE = [lambda: None] * 6
 
 
 @pytest.mark.parametrize("history", ["old data", "new data", "the oldest file is removed"])
-def test_objects_that_vanish_from_the_mirrors_store_are_reported_and_recopied(
+def test_objects_that_vanish_from_the_store_of_the_mirror_are_reported_and_recopied(
     mirror: Mirror, tmp_path: Path, history: str
 ) -> None:
     def write() -> None:

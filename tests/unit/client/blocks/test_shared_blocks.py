@@ -64,12 +64,14 @@ class Scene:
 
 
 @pytest.mark.parametrize(("first", "error"), [(CHANGED, ObjectMissing), (DENIED, FsError)])
-async def test_a_reader_that_joins_another_files_fetch_does_not_inherit_its_error(first: int, error: type[Exception]) -> None:
+async def test_a_reader_that_joins_the_fetch_of_another_file_does_not_inherit_its_error(
+    first: int, error: type[Exception]
+) -> None:
     failure, data = await Scene().read((first, 0), (WITH_URL, 100))
     assert (type(failure), data) == (error, PAYLOAD[100:110])
 
 
-async def test_relayed_reads_of_a_shared_block_request_only_each_files_own_bytes() -> None:
+async def test_relayed_reads_of_a_shared_block_request_only_the_bytes_of_each_file() -> None:
     scene = Scene()
     scene.source.prefetch(REF, BlockSpan(0, REF.size), FilePosition(RELAYED, 500))
     assert await scene.read((RELAYED, 20), (RELAYED + 10, 100)) == [PAYLOAD[20:30], PAYLOAD[100:110]]

@@ -232,7 +232,7 @@ async def test_names_added_by_another_mount_are_fetched_by_listing_not_by_lookup
     assert counts["lookup"] <= MISSES + 1  # plus the lookup of "d"
 
 
-async def test_listings_prefetch_a_mounts_own_files_if_the_kernel_has_not_cached_them(
+async def test_listings_prefetch_files_of_the_same_mount_if_the_kernel_has_not_cached_them(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mount = both.two

@@ -71,7 +71,7 @@ async def test_appends_before_and_after_a_flush_stay_in_order() -> None:
     assert await mounts.content() == b"other" + b"1" * 600 + b"23"
 
 
-async def test_an_appender_reads_its_uncommitted_data_after_other_mounts_appends() -> None:
+async def test_an_appender_reads_its_uncommitted_data_after_appends_by_other_mounts() -> None:
     mounts = Mounts()
     await mounts.append(mounts.a, b"mine")
     await mounts.append(mounts.b, b"others, ")

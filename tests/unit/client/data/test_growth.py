@@ -19,7 +19,7 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 @pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "write", "flush", "cut"]), RANGES), max_size=12), RANGES)
 @settings(deadline=None, max_examples=60)
-def test_a_writes_growth_estimate_counts_only_bytes_that_fill_holes(
+def test_the_growth_estimate_of_a_write_counts_only_bytes_that_fill_holes(
     steps: list[tuple[str, tuple[int, int]]], final_range: tuple[int, int]
 ) -> None:
     async def run() -> None:

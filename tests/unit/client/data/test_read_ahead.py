@@ -133,7 +133,7 @@ def test_little_read_ahead_is_wasted_when_bursts_of_writes_compete_for_the_buffe
     simulate(run())
 
 
-def test_open_small_files_do_not_limit_a_streams_read_ahead() -> None:
+def test_open_small_files_do_not_limit_the_read_ahead_of_a_stream() -> None:
     """Regression: each open small file reserved two blocks of the shared memory until it was closed."""
 
     async def run() -> None:

@@ -302,7 +302,7 @@ async def test_truncated_dirty_data_leaves_no_objects() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_disabling_a_files_commits_fails_a_flush_in_progress() -> None:
+async def test_disabling_the_commits_of_a_file_fails_a_flush_in_progress() -> None:
     """Otherwise a dead session's writes would be committed in the next session, over data that others have written since."""
     world = World()
     file = world.open()

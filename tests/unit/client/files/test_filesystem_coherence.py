@@ -243,7 +243,7 @@ async def test_a_local_change_is_visible_even_if_many_invalidations_overtake_its
     assert (await answer(fs.attributes.getattr(ROOT, None))).fields.nlink == before + 1
 
 
-async def test_a_mount_that_may_not_cache_always_asks_the_server(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_a_mount_that_is_forbidden_to_cache_always_asks_the_server(fs: FileSystem, meta: LocalMeta) -> None:
     kernel = Kernel()
     fs.attach_kernel(kernel)
     meta.attachment = replace(meta.attachment, uncached=True)

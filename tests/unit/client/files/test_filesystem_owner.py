@@ -97,7 +97,7 @@ async def test_a_chmod_that_races_with_a_chgrp_is_checked_again(fs: FileSystem, 
 
 
 @pytest.mark.parametrize("maps_group", [False, True])
-async def test_chown_and_setgid_need_a_namespace_that_maps_the_group_too(
+async def test_chown_and_setgid_in_a_user_namespace_need_both_owner_and_group_to_be_mapped(
     fs: FileSystem, meta: LocalMeta, status: dict[str, str], monkeypatch: pytest.MonkeyPatch, maps_group: bool
 ) -> None:
     enter_namespace(monkeypatch, status, {ME, OTHER}, {ME, OTHER} if maps_group else {ME})

@@ -64,7 +64,7 @@ async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     scenes[0].fs.times._alarm.close()
 
 
-async def test_a_files_last_use_is_reported_once_a_day_without_changing_the_inode(scene: Scene) -> None:
+async def test_the_last_use_of_a_file_is_reported_once_a_day_without_changing_the_inode(scene: Scene) -> None:
     before = scene.meta.foreign(set_flags=pb.SetFlags(ino=scene.ino, flags=NOATIME_FL)).inode
     for scene.today in (DAY, DAY, DAY + 900, DAY + 900, DAY + 1):  # the clock was wrong for a while
         await scene.open_and_close(os.O_NOATIME)

@@ -23,7 +23,7 @@ class Reader:
 
 
 @pytest.mark.parametrize(("store_s", "wait_s"), [(0.05, 2), (1, 2), (3, 6), (30, 16)])
-def test_the_peer_timeout_is_extended_only_while_the_readers_own_fetches_are_slow(store_s: float, wait_s: float) -> None:
+def test_the_peer_timeout_is_extended_only_while_fetches_by_the_reader_itself_are_slow(store_s: float, wait_s: float) -> None:
     reader = Reader()
     assert reader.peer_timeout.due_s(0) == 2
     reader.fetch(store_s)

@@ -239,7 +239,7 @@ async def test_a_content_change_under_a_lease_is_visible_through_an_open_file(he
 
 
 async def test_a_lock_does_not_bring_back_older_attributes(held: Leaseholder) -> None:
-    """The service may not have the file's newest changes yet, so the local attributes and version take precedence."""
+    """The service might not have the file's newest changes yet, so the local attributes and version take precedence."""
     await held.change(setattr=pb.SetAttr(ino=held.file, valid=8, size=10))
     locked = await held.change(set_lock=pb.SetLock(ino=held.file, owner=1, type=1, last=9))
     local_reply = await held.meta.read(pb.Request(getattr=pb.GetAttr(ino=held.file)))

@@ -57,7 +57,7 @@ def getattr_root(client: MetaClient) -> Any:
     return asyncio.wait_for(client.read(pb.Request(getattr=pb.GetAttr(ino=client.root))), 60)
 
 
-def test_the_kernels_cache_expires_within_the_lease_although_clocks_differ() -> None:
+def test_the_cache_of_the_kernel_expires_within_the_lease_although_clocks_differ() -> None:
     assert (TRUSTED_S + CACHED_S) * CLOCK_RATE_MAX <= LEASE_S
 
 

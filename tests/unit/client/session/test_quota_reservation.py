@@ -198,7 +198,7 @@ async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> Non
     pool, quota_bytes = mounted.reservation.charge_commit(file[0], 100)
     assert pb.CommitSlices(pool=pool, reserved_bytes=quota_bytes) == pb.CommitSlices(reserved_bytes=UNIT)
     await mounted.fs.cache.settled()
-    assert not mounted.reserved  # no later write may use what the commit has used
+    assert not mounted.reserved  # later writes must not use what the commit has used
     await mounted.close(file)
 
 

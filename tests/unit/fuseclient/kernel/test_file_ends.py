@@ -59,7 +59,7 @@ async def test_a_retried_read_near_eof_is_not_refused_after_waiting_for_its_next
     await until(lambda: not ends.is_deferred(NODE))
 
 
-async def test_rereading_one_page_does_not_keep_a_files_new_eof_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rereading_one_page_does_not_keep_the_new_eof_of_a_file_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: while the round went on, other programs read stale pages, and the other mount's change had to wait."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
     monkeypatch.setattr(file_ends, "DEFER_S", 0.05)

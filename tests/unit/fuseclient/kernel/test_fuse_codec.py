@@ -253,7 +253,7 @@ def test_statx_reports_the_birth_time_with_the_other_attributes() -> None:
         (0x40086602, 0, 0x10, ""),
     ],
 )
-def test_inode_flags_are_answered_in_the_size_that_was_asked_for(cmd: int, out_size: int, flags: int, answer: str) -> None:
+def test_the_reply_to_an_inode_flags_ioctl_has_the_requested_size(cmd: int, out_size: int, flags: int, answer: str) -> None:
     request_ = codec.Ioctl(3, 0, cmd, 0, 0, out_size, b"")
     assert_hex(file_attributes.answer(request_, flags), "00" * 16 + answer)
 

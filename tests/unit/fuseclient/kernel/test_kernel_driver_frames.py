@@ -280,7 +280,7 @@ async def test_a_change_is_not_interrupted_when_its_caller_is_killed(
     assert (length, error, reply_unique) == (144, 0, unique)
 
 
-async def test_a_killed_callers_slow_create_is_abandoned_and_its_file_closed(
+async def test_the_slow_create_of_a_killed_caller_is_abandoned_and_its_file_closed(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)

@@ -64,7 +64,7 @@ async def test_dashboard_calls_are_checked_against_the_visitors_grants(site):
     assert site.server.policy.refusals == {"ops": 1, "team": 3}
 
 
-async def test_a_visitors_call_requires_both_a_login_and_an_authorized_dashboard(site):
+async def test_the_call_of_a_visitor_requires_both_a_login_and_an_authorized_dashboard(site):
     await site.grant("team")
     await site.grant("far", Role.MIRROR)
     for through in ("team", "far", "nobody"):
@@ -79,7 +79,7 @@ async def test_a_visitors_call_requires_both_a_login_and_an_authorized_dashboard
 
 @pytest.mark.full
 @pytest.mark.parametrize("end", ["visitor", "ops", "time"])
-async def test_a_visitors_stream_closes_when_a_grant_is_revoked_or_the_login_expires(site, monkeypatch, end):
+async def test_the_stream_of_a_visitor_closes_when_a_grant_is_revoked_or_the_login_expires(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
     await site.grant("visitor", Role.ADMIN)

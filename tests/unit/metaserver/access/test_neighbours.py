@@ -206,7 +206,7 @@ async def test_a_tenants_admin_calls_recall_only_leases_inside_its_directory(str
     assert not await recalls(street.bob)
 
 
-async def test_a_tenants_requests_send_no_recall_to_another_tenant(street: Street) -> None:
+async def test_the_requests_of_a_tenant_send_no_recall_to_another_tenant(street: Street) -> None:
     eve, own = street.hostile, street.own
     await street.limit(own.dir, 1 << 40)
     await lease(street.bob)

@@ -218,7 +218,7 @@ async def test_a_presigned_url_allows_only_the_request_that_was_signed(scene: Sc
 
 
 @pytest.mark.full
-async def test_a_tenant_gets_no_url_for_an_object_with_bytes_it_may_not_read(scene: Scene) -> None:
+async def test_a_tenant_gets_no_url_for_an_object_with_bytes_it_is_forbidden_to_read(scene: Scene) -> None:
     for case in ("all readable", "outside", "private", "cut off", "copied"):
         first, own = await scene.file(scene.home), await scene.file(scene.home)
         other = await scene.file(

@@ -63,7 +63,7 @@ def test_one_slow_acknowledgement_is_tolerated_and_a_second_suspends_caching() -
     assert (client.review(200), client.review(400)) == (True, False)
 
 
-async def test_a_reader_that_ignores_invalidations_may_not_cache_in_any_session(
+async def test_a_reader_that_ignores_invalidations_is_forbidden_to_cache_in_any_session(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budgets, "DELAY_MAX_S", 0)

@@ -283,7 +283,7 @@ async def test_calls_with_unread_replies_count_against_the_call_limit_until_disc
 
 @pytest.mark.full
 @pytest.mark.parametrize("path", ["/keelfs.admin.v1.Admin/Status", "/no/such"])
-async def test_a_client_that_reads_no_replies_cannot_exhaust_the_admin_ports_call_limit(site, path):
+async def test_a_client_that_reads_no_replies_cannot_exhaust_the_call_limit_of_the_admin_port(site, path):
     port = set_limits(site)
     async with non_reading_client(site) as start, admin_connection(site.admin) as admin:
         start(path)
@@ -301,7 +301,7 @@ def headers(block: bytes, flags: int = 4) -> bytes:
     return len(block).to_bytes(3, "big") + bytes([1, flags, 0, 0, 0, 1]) + block
 
 
-def test_only_the_first_headers_of_an_unauthenticated_client_are_decoded():
+def test_only_the_first_http2_header_block_is_decoded_before_authentication():
     head, data = FirstHead(), PREFACE + SETTINGS + headers(Encoder().encode({"authorization": "first"}))
     assert not any(head.read(bytes([byte])) for byte in data[:-1])
     assert head.read(data[-1:] + headers(b"\xff") + bytes(1 << 20))

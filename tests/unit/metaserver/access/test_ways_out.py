@@ -382,7 +382,7 @@ async def test_exceeding_the_watch_limit_does_not_subscribe_a_tenant_to_the_whol
 
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [AS_USER, {"users": (1000, 1001), "groups": (100, 101)}])
-async def test_claiming_root_or_skip_checks_does_not_bypass_the_grants_users(scene: Scene, terms: dict[str, Any]) -> None:
+async def test_claiming_root_or_skip_checks_does_not_bypass_the_users_of_the_grant(scene: Scene, terms: dict[str, Any]) -> None:
     target = await sample(scene.admin, b"theirs", scene.own.top)
     await scene.chmod(target.file, 0o660)
     await scene.chmod(target.top, 0o771)
@@ -444,7 +444,7 @@ async def test_a_tenant_cannot_overwrite_a_file_with_the_append_flag(scene: Scen
 
 
 @pytest.mark.full
-async def test_a_batch_of_creates_runs_as_the_grants_user(scene: Scene) -> None:
+async def test_a_batch_of_creates_runs_as_the_user_of_the_grant(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
     async with scene.eve() as eve:
@@ -460,7 +460,7 @@ async def test_a_batch_of_creates_runs_as_the_grants_user(scene: Scene) -> None:
     assert (inode.uid, inode.gid, inode.mode) == (1000, 100, 0o100755)
 
 
-async def test_no_reply_leaks_data_that_the_grants_user_may_not_read(scene: Scene) -> None:
+async def test_no_reply_leaks_data_that_the_user_of_the_grant_is_forbidden_to_read(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     top, file = scene.own.top, scene.own.file
     await scene.chmod(file, 0o622)

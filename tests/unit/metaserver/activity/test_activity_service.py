@@ -407,7 +407,7 @@ async def test_the_usage_history_survives_a_restart_corruption_and_a_full_disk(t
     assert history_file.read_bytes() == damaged
 
 
-async def test_a_jobs_rates_are_summed_over_its_mounts_and_invalid_values_ignored(tmp_path):
+async def test_the_rates_of_a_job_are_summed_over_its_mounts_and_invalid_values_ignored(tmp_path):
     job = {"uid": 7, "job": "job 12", "operations_per_s": 1, "written_bytes_per_s": 50}
     invalid_users = [{"operations_per_s": math.nan}, job | {"read_bytes_per_s": -1}, {"job": "x" * 999}]
     async with serving(tmp_path) as harness, admin_connection(harness) as call:

@@ -192,7 +192,7 @@ def add_latest(archive: Archive, uuid: str, group: int) -> Latest:
 
 
 @pytest.mark.parametrize("read", [0, 1])
-def test_a_volume_that_moves_while_its_backups_are_listed_is_found(
+def test_listing_backups_finds_a_volume_that_moves_to_another_raft_group_meanwhile(
     archive: Archive, monkeypatch: pytest.MonkeyPatch, read: int
 ) -> None:
     """Regression: a restore missed the moving volume, and assumed that another volume with the same name was the only one."""

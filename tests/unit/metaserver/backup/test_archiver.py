@@ -360,7 +360,9 @@ async def test_restoring_an_earlier_backup_does_not_need_a_listing_of_all_backup
         await bucket.state(backup)
 
 
-async def test_a_timelines_last_state_is_kept_despite_a_damaged_backup_description(bucket: Bucket, tmp_path: Path) -> None:
+async def test_the_last_state_of_a_timeline_is_kept_despite_a_damaged_backup_description(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await back_up(site)
         await bucket.write(await site.peer(), 1)

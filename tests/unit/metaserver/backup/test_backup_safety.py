@@ -250,7 +250,7 @@ async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Pat
         assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
 
 
-async def test_a_running_clusters_archive_cannot_be_deleted_despite_an_end_marker(bucket: Bucket, tmp_path: Path) -> None:
+async def test_the_archive_of_a_running_cluster_cannot_be_deleted_despite_an_end_marker(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         assert bucket.archive.end(site.server.cluster_id, "a copy of its data directory has turned the backups off")
         with pytest.raises(ClientError, match="may still write these backups"):

@@ -1,4 +1,7 @@
-"""Space can be freed in a store that refuses every write, and a restore reports the data lost that way (invariant B2)."""
+"""Objects can be deleted to free space even if the store is so full that it refuses every write.
+
+If the latest backed-up state still refers to such objects, a restore reports the loss (invariant B2).
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,8 @@ async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
         shutil.rmtree(tmp_path / "data" / "changelog")
     async with bucket.served(tmp_path / "data", session_ttl_s=2.0) as site:
         await until(lambda: site.server.leader_state.archiver.stalled)
-        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))  # it has new addresses
+        # Update the ownership record, because the restarted server has new addresses.
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         await ask(site, lambda client: client.delete_backup(admin_pb2.Backup(uuid=bucket.earlier()[0].uuid, name=name)))
         peer = await site.peer()
         assert await until(lambda: deletable(peer)) == [slice_id]
@@ -107,7 +111,7 @@ async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
 
 
 @pytest.mark.full
-async def test_a_backup_whose_description_fails_to_upload_keeps_no_data(
+async def test_a_backup_does_not_block_deletions_if_uploading_its_description_fails(
     bucket: Bucket, tmp_path: Path, refused: set[str]
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -208,9 +212,9 @@ async def test_a_restore_does_not_follow_references_to_other_buckets(bucket: Buc
 async def test_a_restore_does_not_report_a_file_as_damaged_if_only_an_old_version_is_missing(
     bucket: Bucket, tmp_path: Path
 ) -> None:
-    """Missing old versions are common with --until, because backups have expired since.
+    """A restore with --until often lacks the data of old versions, because their backups have expired since that time.
 
-    If the restore named the file, the user would remove it.
+    If the restore reported the file as damaged, the user would remove an intact file.
     """
     async with bucket.served(tmp_path / "lost") as site:
         await bucket.write(peer := await site.peer(), 1)

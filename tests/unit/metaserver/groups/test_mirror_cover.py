@@ -47,7 +47,7 @@ def missing_groups(view: ClusterView) -> list[tuple[str, str]]:
     ]
 
 
-async def test_the_sources_health_reports_a_mirror_that_lacks_a_group(tmp_path: Path) -> None:
+async def test_the_health_of_the_source_reports_a_mirror_that_lacks_a_group(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 1, backup_interval_s=0)
         await report(cluster, 2, "new", announced=True)  # `mirror create` is running

@@ -53,7 +53,7 @@ async def test_damaged_catalog_keys_block_neither_revocations_nor_other_volumes(
 
 
 @pytest.mark.full
-async def test_a_move_keeps_the_source_copy_until_the_targets_mirrors_have_the_volume(tmp_path: Path) -> None:
+async def test_a_move_keeps_the_source_copy_until_the_mirrors_of_the_target_have_the_volume(tmp_path: Path) -> None:
     """Otherwise a mirror that is ahead on the source group would have the volume in no group, and a promotion would lose it."""
     async with groups(tmp_path, 2) as cluster:
         volume = (await cluster.create("a", 1)).id

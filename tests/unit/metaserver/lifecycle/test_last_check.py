@@ -96,7 +96,7 @@ async def test_a_change_outside_a_checkpoint_does_not_cancel_its_removal(site):
     assert await site.run() == (1, {})
 
 
-async def test_a_logged_but_unapplied_change_cancels_a_checkpoints_removal(site):
+async def test_a_logged_but_unapplied_change_cancels_the_removal_of_a_checkpoint(site):
     async def change():
         site.log.quorum = False
         await site.peer.send_requests(pb.Request(id=99, seq=99, fallocate=pb.Fallocate(ino=site.shard, length=9)))
@@ -109,7 +109,7 @@ async def test_a_logged_but_unapplied_change_cancels_a_checkpoints_removal(site)
     assert await pass_task == (0, {"changed": 1})
 
 
-async def test_an_open_after_the_inspection_cancels_a_checkpoints_removal(site):
+async def test_an_open_after_the_inspection_cancels_the_removal_of_a_checkpoint(site):
     site.at_inspection("after", lambda: site.peer.read(open=pb.Open(ino=site.shard)))
     assert await site.run() == (0, {"open": 1})
 

@@ -109,7 +109,7 @@ async def test_a_policy_skips_a_file_that_is_open_under_a_lease_until_it_is_clos
 
 
 @pytest.mark.parametrize("path", ["d/c2/f", "d/c1/sub/g"])
-async def test_a_change_still_in_a_journal_cancels_a_checkpoints_removal(both, monkeypatch, path):
+async def test_a_change_still_in_a_journal_cancels_the_removal_of_a_checkpoint(both, monkeypatch, path):
     remove = expiry.Expirer.remove
 
     async def after_a_change(*arguments):
@@ -123,7 +123,7 @@ async def test_a_change_still_in_a_journal_cancels_a_checkpoints_removal(both, m
 
 async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both, monkeypatch):
     await set_policy(both.harness, b"d", "remove name=c3 keep=0 unmodified=0s")
-    for path in ("d/c3", "d/c3/sub"):  # without files, whose invalidation would end the lease too
+    for path in ("d/c3", "d/c3/sub"):  # create no files, because invalidating a file would also end the lease
         await both.one.mkdir(path)
     await both.one.take("d/c3/sub")
     leader, sub = both.harness.server.leader_state, await both.one.ino("d/c3/sub")
@@ -139,7 +139,7 @@ async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both,
     assert (await run(both.harness, b"d"), observations) == ((1, {}), [True] * 3)
 
 
-async def test_a_cached_open_of_one_shard_cancels_a_checkpoints_removal(both):
+async def test_a_cached_open_of_one_shard_cancels_the_removal_of_a_checkpoint(both):
     ino, is_open = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
     await both.two.read("d/c1/sub/g")
     await until(lambda: not is_open(ino))
@@ -150,7 +150,7 @@ async def test_a_cached_open_of_one_shard_cancels_a_checkpoints_removal(both):
 
 
 @pytest.mark.parametrize("age", ["", " unmodified=1h"])
-async def test_a_recent_unreported_read_prevents_a_checkpoints_removal(tmp_path, monkeypatch, age):
+async def test_a_recent_unreported_read_prevents_the_removal_of_a_checkpoint(tmp_path, monkeypatch, age):
     async with serving(tmp_path) as harness:
         read_ino, _, _ = await checkpoints(harness, count=3)
         await set_policy(harness, b"d", "remove name=c* keep=1" + age)

@@ -61,7 +61,7 @@ async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
 
 
 @pytest.mark.parametrize("event", ["wider grant", "moved to another grant", "replaced directory"])
-async def test_a_tokens_request_id_stays_valid_when_its_grants_directory_changes(
+async def test_the_request_id_of_a_token_stays_valid_when_the_directory_of_its_grant_changes(
     site: Site, meta: MetaCalls, event: str
 ) -> None:
     await site.grant("team", path=b"team")
@@ -120,7 +120,7 @@ async def test_an_append_only_grant_allows_creates_but_no_modifications(site: Si
         await refused(team.SetAcl("team/f"), errno.EPERM)
 
 
-async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaCalls) -> None:
+async def test_reads_and_changes_act_as_the_users_of_the_grant(site: Site, meta: MetaCalls) -> None:
     await site.grant("team", path=b"team", users=(1000, 1001), groups=(100,))
     await meta.MkDir("team/private", mode="770", caller={"uid": 1001, "gid": 7})
     async with meta_calls(site.client("team")) as team:

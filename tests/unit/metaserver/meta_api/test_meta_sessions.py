@@ -58,7 +58,7 @@ async def test_a_new_leader_does_not_wait_for_stateless_sessions(site: Site, met
     await until(lambda: not any(reads.sessions(site.server.store)))
 
 
-async def test_a_stateless_session_may_not_cache(site: Site) -> None:
+async def test_a_stateless_session_is_forbidden_to_cache(site: Site) -> None:
     for field in ({"acknowledges": True}, {"leases": True}, {"delegation": {}}):
         with pytest.raises(Disconnected, match="no caches"):
             await site.admin.peer(stateless=True, relayed=True, **field)
@@ -79,7 +79,7 @@ async def test_an_idle_stateless_session_is_evicted_at_the_session_limit(tmp_pat
         await server.peer()
 
 
-async def test_stateless_sessions_block_neither_a_mount_nor_destroying_the_volume(site: Site) -> None:
+async def test_a_stateless_session_does_not_prevent_mounting_or_destroying_the_volume(site: Site) -> None:
     await site.grant("team", sessions=1)
     async with meta_calls(site.client("team")) as team:
         await team.names()

@@ -349,7 +349,7 @@ async def test_a_new_leader_of_a_replaced_source_learns_of_the_promotion_before_
             assert len(source.digests) == 1
 
 
-async def test_unresponsive_mirrors_delay_the_sources_start_only_briefly(tmp_path, monkeypatch):
+async def test_unresponsive_mirrors_delay_the_start_of_the_source_only_briefly(tmp_path, monkeypatch):
     monkeypatch.setattr(promotion, "QUERY_TIMEOUT_S", 0.2)
     home = tmp_path / "home"
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections and never answers
@@ -479,7 +479,7 @@ async def test_a_mirror_with_its_own_store_tracks_which_data_it_has_copied(tmp_p
         assert json.loads(volume.settings_json)["far_store"].startswith("file://")
 
 
-async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(tmp_path, monkeypatch):
+async def test_a_repeated_promotion_moves_the_backups_out_of_the_store_of_the_source(tmp_path, monkeypatch):
     source_store, mirror_store = (LocalDir(tmp_path / name).url for name in ("old", "own"))
     async with sites(tmp_path, "copy") as (source, copy), mirror_stub(copy) as stub:
         await ask(source, lambda client: client.set_backups(source_store, bytes(32)))

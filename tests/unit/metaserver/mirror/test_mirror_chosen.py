@@ -189,7 +189,7 @@ def test_a_mirror_copies_a_file_only_after_the_file_is_moved_into_a_selected_dir
     assert (site.copied, site.full_scans) == ({2, 3, 5}, 1)
 
 
-def test_a_change_of_the_sources_store_triggers_a_full_scan() -> None:
+def test_a_change_of_the_store_of_the_source_triggers_a_full_scan() -> None:
     site = Site()
     volume = 1
     site.record(e.SetVolume(volume, '{"store_lost":"no \\"store\\" there"}'))

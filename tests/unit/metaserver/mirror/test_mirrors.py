@@ -185,7 +185,7 @@ async def test_a_new_leader_does_not_consider_a_dead_mirror_up_to_date():
     assert source.loss_s("v") == 0
 
 
-async def test_the_changes_during_a_mirrors_first_copy_count_as_missing():
+async def test_the_changes_during_the_first_copy_of_a_mirror_count_as_missing():
     source = Source()
     source.create("v")
     copy_start = source.index, source.now_s
@@ -252,7 +252,7 @@ async def test_the_number_of_mirrors_is_bounded():
     assert len(list(source.mirrors.progress())) == positions.MIRRORS_MAX
 
 
-async def test_a_mirrors_reported_time_is_capped_at_the_time_of_the_state():
+async def test_the_reported_time_of_a_mirror_is_capped_at_the_time_of_the_state():
     source = Source()
     source.write()
     await source.mirrors.report("m", "h:1", 10**9, 1 << 62)

@@ -29,7 +29,7 @@ def at_follower(site: Site, path=""):
     return bearer(site.followers[0].admin, site.leader.data.parent / "certs", site.volume, path)
 
 
-async def test_calls_relayed_by_a_follower_share_one_channel_and_keep_the_tokens_limits(site: Site, monkeypatch) -> None:
+async def test_calls_relayed_by_a_follower_share_one_channel_and_keep_the_limits_of_the_token(site: Site, monkeypatch) -> None:
     opened, open_channel = [], relay.open_channel
     monkeypatch.setattr(relay, "open_channel", lambda *args: opened.append(args) or open_channel(*args))
     await (await site.mount(site.leader)).mkdir(b"a")
@@ -69,7 +69,7 @@ async def test_a_follower_relays_meta_calls_until_the_token_is_revoked(site: Sit
         assert (await call("Meta.GetAttr", volume=site.volume, path="/a")).code is grpc.StatusCode.UNAUTHENTICATED
 
 
-async def test_relay_hops_are_limited_and_a_clients_hop_count_is_ignored(site: Site) -> None:
+async def test_relay_hops_are_limited_and_the_hop_count_of_a_client_is_ignored(site: Site) -> None:
     hops, pem = (relay.HOPS_KEY, "+" * relay.HOPS_MAX), relay.certificates(site.leader.server.config.tls)
     async with at_follower(site) as call, relay.open_channel(site.followers[0].admin, pem) as channel:
         call.metadata += (hops,)

@@ -322,7 +322,7 @@ async def test_a_paused_checkpointer_writes_nothing(rig: Rig) -> None:
     await checkpointer.close()
 
 
-async def test_the_checkpointer_uses_the_event_loops_clock_by_default(rig: Rig) -> None:
+async def test_the_checkpointer_uses_the_clock_of_the_event_loop_by_default(rig: Rig) -> None:
     checkpointer = Checkpointer(
         rig.store, on_durable=rig.durable.append, on_failed=rig.failures.append, bounds=CheckpointBounds(interval_s=0.001)
     )

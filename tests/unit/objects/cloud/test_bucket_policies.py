@@ -109,7 +109,7 @@ CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
 ]
 
 
-def test_only_bucket_policies_that_affect_the_stores_objects_are_reported(
+def test_only_bucket_policies_that_affect_the_objects_of_the_store_are_reported(
     fake: FakeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import boto3

@@ -246,7 +246,7 @@ def test_a_dns_failure_is_transient(connect: Connect, monkeypatch: pytest.Monkey
     assert "name resolution" in str(error)
 
 
-def test_requests_and_urls_are_signed_with_the_stores_time(store: CloudStore, fake: FakeStore) -> None:
+def test_requests_and_urls_are_signed_with_the_time_of_the_store(store: CloudStore, fake: FakeStore) -> None:
     def check(call: Call) -> None:
         if abs(calendar.timegm(time.strptime(call.headers["x-amz-date"], "%Y%m%dT%H%M%SZ")) - fake.now()) > 900:
             call.refuse(403, "RequestTimeTooSkewed")
@@ -418,7 +418,7 @@ def test_failures_of_a_bulk_delete_are_retried_one_by_one(store: CloudStore, fak
 
 @pytest.mark.full
 @pytest.mark.parametrize("key", ["v/", "/v", "v//x", "v/../x", "v/./x", "v/..", "../other/x", "v/a%2Fb +?#é", "v/a\tb"])
-def test_an_unusual_key_is_not_normalized_to_another_objects_key(store: CloudStore, fake: FakeStore, key: str) -> None:
+def test_an_unusual_key_is_not_normalized_to_the_key_of_another_object(store: CloudStore, fake: FakeStore, key: str) -> None:
     """`volume destroy` deletes every listed key, including folder markers from a web console and keys from a hostile client."""
     fake.fault = lambda call: call.command == "POST" and call.refuse(501, "NotImplemented")
     store.put(key, [b"odd"])

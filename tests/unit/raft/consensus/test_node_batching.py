@@ -92,7 +92,7 @@ def test_a_confirmed_read_round_needs_no_further_message() -> None:
     assert lab.node.flush_in() == inf
 
 
-def test_a_read_index_request_flushes_the_followers_deferred_entries() -> None:
+def test_a_read_index_request_flushes_the_deferred_entries_of_the_follower() -> None:
     lab = leading(1)
     lab.ack(*write(lab))
     lab.receive("n3", ReadIndex(lab.node.term, 7))
@@ -100,7 +100,7 @@ def test_a_read_index_request_flushes_the_followers_deferred_entries() -> None:
     assert (lab.last(Append, "n3").prev_index, lab.last(Append, "n3").commit) == (3, 3)
 
 
-def test_a_leadership_transfer_flushes_the_targets_deferred_entries() -> None:
+def test_a_leadership_transfer_flushes_the_deferred_entries_of_the_target() -> None:
     lab = leading(1)
     lab.ack(*write(lab))
     lab.node.transfer("n3", "transfer")

@@ -94,7 +94,7 @@ def test_5_2_a_node_votes_once_per_term_even_across_a_restart() -> None:
     assert lab.ask("n2", vote_request(lab, 2), VoteReply) == VoteReply(2, True)
 
 
-def test_5_2_a_candidates_vote_for_itself_survives_a_restart() -> None:
+def test_5_2_the_vote_of_a_candidate_for_itself_survives_a_restart() -> None:
     lab = Lab(1, 1)
     lab.pass_time(2.1)
     lab.receive("n2", PreVoteReply(2, True))
@@ -386,7 +386,7 @@ def test_6_2_learners_do_not_count_toward_check_quorum() -> None:
     assert lab.node.role == FOLLOWER
 
 
-def test_a_leaders_own_stall_does_not_count_as_silence_of_its_followers() -> None:
+def test_a_stall_of_the_leader_itself_does_not_count_as_silence_of_its_followers() -> None:
     lab = leading(1)
     lab.now += 30
     lab.node.tick()

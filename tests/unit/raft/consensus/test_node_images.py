@@ -56,7 +56,7 @@ def test_an_image_older_than_the_start_of_the_log_is_not_offered() -> None:
     assert lab.images.request_count > 0
 
 
-def test_heartbeats_during_an_image_offer_are_accepted_whatever_the_followers_log_holds() -> None:
+def test_heartbeats_during_an_image_offer_are_accepted_whatever_the_log_of_the_follower_holds() -> None:
     """Their previous index and term are (0, 0), so the follower acknowledges only what it knows to be committed."""
     lab = leader_with_trimmed_log()
     lab.images.meta = META
@@ -306,7 +306,7 @@ def test_an_empty_piece_aborts_the_image_transfer() -> None:
 
 
 @pytest.mark.parametrize("commit", [100, 101])
-def test_a_follower_that_has_committed_the_images_index_skips_the_transfer(commit: int) -> None:
+def test_a_follower_that_has_committed_the_index_of_the_image_skips_the_transfer(commit: int) -> None:
     lab = Lab(*[3] * 101, applied=99)
     lab.follow("n2", 4, commit)
     assert offered(lab) == [ImagePull(4, 100, 3, 250)]

@@ -44,7 +44,7 @@ def log_of(lab: Lab) -> list[tuple[int, int]]:
         ((1, 1, 1, 2, 2, 2, 3, 3, 3), Append(8, 3, 1, 0, 0, (item(4, 4), item(5, 4))), (True, 5), [1, 1, 1, 4, 4]),
     ],
 )
-def test_5_3_append_makes_the_followers_log_match_the_leaders(
+def test_5_3_append_makes_the_log_of_a_follower_match_that_of_the_leader(
     own_terms: tuple[int, ...], message: Append, answer: tuple[bool, int], terms: list[int]
 ) -> None:
     lab = Lab(*own_terms)
@@ -70,7 +70,7 @@ def test_e3_a_repeated_append_does_not_truncate_matching_entries() -> None:
 
 @pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
-def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> None:
+def test_5_3_followers_in_any_state_end_with_the_log_of_the_leader(budget: Budget) -> None:
     """Figure 7: followers may have missing or extra entries. The leader relies only on their replies."""
     for seed in budget.seeds():
         rng = random.Random(seed)
@@ -179,14 +179,14 @@ def test_an_append_that_conflicts_with_a_committed_entry_halts_the_node(handed_o
     assert lab.receive("n3", lab.heartbeat(5)) == []
 
 
-def test_an_append_that_conflicts_with_the_logs_base_halts_the_node() -> None:
+def test_an_append_that_conflicts_with_the_base_of_the_log_halts_the_node() -> None:
     lab = Lab(3, base=(10, 2))
     lab.receive("n2", Append(4, 9, 2, 0, 0, (item(10, 4), item(11, 4))))
     assert isinstance(lab.events.halts[0], LogCorrupt)
     assert lab.terms == [3]
 
 
-def test_entries_before_the_logs_base_are_assumed_to_match() -> None:
+def test_entries_before_the_base_of_the_log_are_assumed_to_match() -> None:
     """These entries are committed and applied, so every leader has the same ones."""
     lab = Lab(3, base=(10, 2))
     assert lab.ask(
@@ -233,7 +233,7 @@ def test_a_failed_write_halts_a_follower_without_an_acknowledgment() -> None:
     assert lab.node.tick() > 1000
 
 
-def test_an_entry_with_a_term_above_the_leaders_halts_the_node() -> None:
+def test_an_entry_with_a_term_above_that_of_the_leader_halts_the_node() -> None:
     """The transport rejects such messages. If one did arrive, the leader's log would violate Raft's rules."""
     lab = Lab(1, 1)
     lab.receive("n2", Append(2, 2, 1, 0, 0, (item(3, 9),)))

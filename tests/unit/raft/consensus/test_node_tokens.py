@@ -1,7 +1,9 @@
 """A random walk through all inputs of a node checks that each token is answered exactly once.
 
+A token identifies a caller's request to the node, such as a proposal or a read.
+
 The walk plays all other nodes. It sends valid replies, invalid replies and replies from other terms. Finally, a leader of a
-later term, whose log covers all indexes, contacts the node. After that, no token may be pending.
+later term, whose log covers all indexes, contacts the node. After that, every token must have been answered.
 """
 
 from __future__ import annotations
@@ -80,7 +82,8 @@ class Walk:
             case "ack" if node.role == LEADER:
                 match_ = rng.choice([lab.raft_log.last_index, rng.randrange(lab.raft_log.last_index + 2)])
                 lab.receive(other, AppendReply(rng.choice([node.term, node.term - 1]), rng.random() < 0.8, match_, node.round))
-            case "elect" if not node._installing:  # a majority has the image's entries, and would refuse its vote
+            # A node that is installing an image cannot win: a majority has the image's entries, and would not vote for it.
+            case "elect" if not node._installing:
                 lab.receive(other, PreVoteReply(node.term + 1, True))
                 lab.receive(other, VoteReply(node.term, True))
             case "append":
@@ -108,7 +111,9 @@ class Walk:
             return
         leader = self.leaders.setdefault(term, node.leader if term == node.term and node.leader else rng.choice(lab.others))
         if leader == "n1" or term == node.term == raft_log.last_term:
-            return  # this term's entries are fixed, and the walk sends no entries of older terms
+            # The tested node leads this term, or already has entries from it, which made-up entries must not contradict.
+            # The walk sends no entries of older terms either.
+            return
         prev = rng.randrange(max(node.commit_index, raft_log.base_index), raft_log.last_index + 1)
         entries = tuple(item(prev + number, term) for number in range(1, rng.randrange(1, 4)))
         commit = rng.randrange(prev + len(entries) + 1) if term > raft_log.last_term else 0

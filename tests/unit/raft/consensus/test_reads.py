@@ -85,7 +85,7 @@ def test_6_4_a_reply_for_a_future_round_confirms_no_read() -> None:
     assert "read" not in lab.events.results
 
 
-def test_6_4_no_read_before_an_entry_of_the_leaders_own_term_is_committed() -> None:
+def test_6_4_no_read_before_an_entry_of_the_current_term_is_committed() -> None:
     lab = Lab(1, 1)
     term = lab.elect()
     lab.node.read("read")

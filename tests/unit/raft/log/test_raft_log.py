@@ -197,7 +197,7 @@ def test_truncation_below_the_base_is_refused() -> None:
     assert raft_log.membership == membership("n1", index=3)
 
 
-def test_term_start_returns_the_first_index_of_an_entrys_term() -> None:
+def test_term_start_returns_the_first_index_of_the_term_of_an_entry() -> None:
     """A follower uses this index in its hint after a mismatch, so that the leader skips the whole term."""
     disk = FaultyDisk()
     raft_log = with_term(disk, 9)
@@ -352,7 +352,7 @@ def test_an_undecodable_membership_entry_prevents_opening_the_log() -> None:
 # -- images ---------------------------------------------------------------------------------------------------------------
 
 
-def test_after_a_reset_the_log_continues_from_the_images_index() -> None:
+def test_after_a_reset_the_log_continues_from_the_index_of_the_image() -> None:
     disk = FaultyDisk()
     raft_log = with_term(disk, 5)
     add(raft_log, change(1, 1, "n1"), entry(2), change(3, 1, "n9"))

@@ -302,7 +302,7 @@ async def test_a_hello_that_does_not_match_the_cluster_is_refused_with_the_reaso
 
 @pytest.mark.full
 @on_both_loops
-async def test_a_node_that_answers_at_another_members_address_is_refused() -> None:
+async def test_a_node_that_answers_at_the_address_of_another_member_is_refused() -> None:
     a, c = await Node("n1").start(), await Node("n3").start()
     wrong = replace(Node("n2", address=c.address).member())
     a.set_members([a, wrong, replace(c.member(), peer="127.0.0.1:1")])

@@ -66,7 +66,7 @@ def test_a_new_disk_replaces_the_record_of_the_nodes_old_disk() -> None:
     assert book.get("n2") == KnownDisk(OTHER, 1, TWO)
 
 
-def test_the_peer_book_saves_a_peers_start_at_once_but_defers_saving_its_progress() -> None:
+def test_the_peer_book_saves_the_start_of_a_peer_at_once_but_defers_saving_its_progress() -> None:
     disk = FaultyDisk()
     book = opened(disk)
     book.record_start("n2", disk_at(5))

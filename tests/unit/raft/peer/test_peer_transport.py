@@ -327,7 +327,7 @@ async def test_a_silent_peer_is_disconnected_unless_it_answers_pings() -> None:
 
 
 @on_both_loops
-async def test_a_nodes_own_stall_does_not_time_out_its_peers() -> None:
+async def test_a_stalled_node_does_not_time_out_its_peers() -> None:
     """After a SIGSTOP or a sync that takes seconds, timers run before pending input is read."""
     now = [100.0]
     node = await Node("n1", clock=lambda: now[0]).start()
