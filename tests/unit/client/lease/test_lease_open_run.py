@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from functools import partial
 from typing import Final
 
 import pytest
@@ -12,7 +11,6 @@ import pytest
 from keelfs.client.lease.local_state import LocalState
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.ops import commit_slices
 from keelfs.core.tree import inode_creation
 from keelfs.core.tree.inode_creation import new_inode
 from keelfs.protocol.wire import accept
@@ -108,7 +106,6 @@ def test_a_run_of_many_steps_gives_the_same_results_as_single_step_runs(
     saved = []
     for seed in budget.seeds(*range(1, 30)):  # enough rounds for the average below
         rng, long, single = random.Random(seed), leased(), leased()
-        single._commit = partial(commit_slices.apply, single.store)
         prepared.clear()
         for number in range(10, 110):
             request = random_change(rng, single, number)
