@@ -267,7 +267,7 @@ async def test_operations_that_changed_nothing_are_marked() -> None:
         ("rmdir", 2, False),
         ("allocate_ids", 0, False),
     ]
-    assert [change.op for change in await state.read_changes(start, done=True)] == ["create"]
+    assert [change.op for change in await state.read_changes(start, effective_only=True)] == ["create"]
 
 
 async def test_reported_changelog_changes_include_no_file_contents_or_secrets() -> None:
