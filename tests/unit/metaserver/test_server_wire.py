@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import machine
+from keelfs.core.cluster import formats
 from keelfs.core.cluster.catalog import PlaceAction
 from keelfs.core.declaration import operation
 from keelfs.core.errors import CorruptState, FsError
@@ -157,7 +158,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.SetClaims, U64, st.tuples(U64), st.tuples(U64, U64)),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
-    st.just(ops.RaiseFormat(8)),
+    st.just(ops.RaiseFormat(formats.NEWEST)),
     st.just(ops.LeaveVolume(1, 5, 2, 1 << 60, 3, (b"I1", b"I2"), "why")),
     st.just(ops.ReceiveVolume(1, 2, "vol", 2, 3, 1 << 60, 4, (b"I1",), (b"",), (b"I2",), "one", "other")),
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
