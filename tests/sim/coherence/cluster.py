@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from keelfs.api import async_file, client, lent, runner
 from keelfs.base.chance import CHANCE
 from keelfs.base.workers import Workers
+from keelfs.client.data import owner_watch
 from keelfs.client.operations import Caller
 from keelfs.core import invariants
 from keelfs.core.cluster import formats
@@ -63,6 +64,7 @@ def make_process_deterministic(world: World) -> None:
         return asyncio.get_running_loop().run_in_executor(None, call, *arguments)
 
     Workers.run = Workers.send = in_thread
+    owner_watch.in_daemon_thread = partial(in_thread, None)
     wal.HousekeepingThread = InlineHousekeeper
     server.Ports = _Ports
     Vitals.run = lambda *_: asyncio.sleep(0)  # it would probe the real disk, in a real thread
