@@ -14,6 +14,7 @@ from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
 from tests.kit.state_in_memory import MemoryStore
+from tests.kit.waiting import until
 
 
 class InstantLog:
@@ -82,7 +83,8 @@ async def settle(condition) -> None:
         if condition():
             return
         await asyncio.sleep(0)
-    raise AssertionError("never came true")
+    # On a busy machine, paced work pauses for real time, which no fixed number of loop iterations is sure to cover.
+    await until(condition)
 
 
 class SlowLog:
