@@ -16,8 +16,8 @@ from types import SimpleNamespace
 
 from keelfs.api import async_file, client, lent, runner
 from keelfs.base.chance import CHANCE
+from keelfs.base.tasks import in_daemon_thread
 from keelfs.base.workers import Workers
-from keelfs.client.data import owner_watch
 from keelfs.client.operations import Caller
 from keelfs.core import invariants
 from keelfs.core.cluster import formats
@@ -64,10 +64,13 @@ def make_process_deterministic(world: World) -> None:
         return asyncio.get_running_loop().run_in_executor(None, call, *arguments)
 
     Workers.run = Workers.send = in_thread
-    owner_watch.in_daemon_thread = partial(in_thread, None)
+    modules = [module for name, module in sys.modules.items() if name.startswith("keelfs.")]
+    for module in modules:  # includes the defining module, so later imports get the replacement too
+        if vars(module).get("in_daemon_thread") is in_daemon_thread:
+            module.in_daemon_thread = partial(in_thread, None)
     wal.HousekeepingThread = InlineHousekeeper
     server.Ports = _Ports
-    Vitals.run = lambda *_: asyncio.sleep(0)  # it would probe the real disk, in a real thread
+    Vitals.run = lambda *_: asyncio.sleep(0)  # it would probe the real disk
     on_host = SimpleNamespace(
         is_current=True,
         owned=set(),
@@ -84,9 +87,9 @@ def make_process_deterministic(world: World) -> None:
     os.getpid = lambda: 1  # clients send it
     random.Random.seed = lambda self, value=None: seed(self, rng.random() if value is None else value)
     CHANCE.seed(world.seed)
-    for name, module in list(sys.modules.items()):
-        for kind in vars(module).values() if name.startswith("keelfs.") else ():
-            if isinstance(kind, type) and kind.__module__ == name and kind.__hash__ is object.__hash__:
+    for module in modules:
+        for kind in vars(module).values():
+            if isinstance(kind, type) and kind.__module__ == module.__name__ and kind.__hash__ is object.__hash__:
                 kind.__hash__ = stable_hash
 
 
