@@ -4,6 +4,8 @@ numbers (I15). If no other violation is left, quarantines are lifted (I44).
 
 from __future__ import annotations
 
+from itertools import chain
+
 from keelfs.core import codec, keys
 from keelfs.core.cluster.forks import APART
 from keelfs.core.codec import Ledger
@@ -84,22 +86,27 @@ def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) ->
     The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices from a
     dump have their own origin, and raise only the origin counter.
     """
-    slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
-    for _, value in state.all_chunks():
-        slices += [ref.slice for ref in extents.slices(value)]
     loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
-    origins = {slice_id >> ORIGIN_SHIFT for slice_id in slices} | {origin for load in loads for _, origin in load.origins}
-    slices += [last for _, value in state.pairs(keys.SLICE_ALLOCATION) for _, last in codec.decode_ranges(value)]
+    highest_origin = max((origin for load in loads for _, origin in load.origins), default=0)
+    range_ends = (last for _, value in state.pairs(keys.SLICE_ALLOCATION) for _, last in codec.decode_ranges(value))
+    highest_slice = max((last for last in range_ends if not last >> ORIGIN_SHIFT), default=0)
+    queued = (keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE))
+    referenced = (ref.slice for _, value in state.all_chunks() for ref in extents.slices(value))
+    for slice_id in chain(queued, referenced):
+        if origin := slice_id >> ORIGIN_SHIFT:
+            highest_origin = max(highest_origin, origin)
+        else:
+            highest_slice = max(highest_slice, slice_id)
     allocated = [last for _, value in state.pairs(keys.INODE_ALLOCATION) for _, last in codec.decode_ranges(value)]
     allocated += [load.first_ino + load.nodes_max - 1 for load in loads]
     saved = [keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)]
     highest = {
         keys.NEXT_INO: max([*state.inodes.number[-1:], *allocated, *saved], default=0),
-        keys.NEXT_SLICE: max((slice_id for slice_id in slices if not slice_id >> ORIGIN_SHIFT), default=0),
+        keys.NEXT_SLICE: highest_slice,
         keys.NEXT_SESSION: max(state.sessions, default=0),
         keys.NEXT_VOLUME: max(state.volumes, default=0),
         keys.NEXT_ACL: max([keys.number_at(key) for key, _ in state.pairs(keys.ACL)], default=0),
-        keys.NEXT_ORIGIN: max(origins, default=0),
+        keys.NEXT_ORIGIN: highest_origin,
     }
     for key, number in highest.items():
         if number >= counter(planned, key):
