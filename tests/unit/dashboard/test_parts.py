@@ -24,7 +24,7 @@ from keelfs import web_server
 from keelfs.admin.node import cluster_view
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, questions
+from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, questions, rendering
 from keelfs.dashboard.answers import AnswerCache, CostLimiter, Question
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.visit import FormFields
@@ -224,6 +224,21 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
         assert clock.now_s - began_s < 1.5
     expected = [(change.index, change.item) for entry in log for change in entry if text in change.op]
     assert [change.position for page in results for change in page.changes] == expected[::-1]
+
+
+@pytest.mark.parametrize("gap_index", [None, 1, 100], ids=["no gap", "oldest window", "newest window"])
+def test_the_changelog_page_says_when_changes_from_a_mirror_period_are_missing(gap_index):
+    def watch(request):
+        yield changelog_pb2.Changes(index=request.after)
+        for index in range(request.after + 1, request.until + 1):
+            yield changelog_pb2.Changes(index=index, has_gap=index == gap_index)
+
+    client = SimpleNamespace(changelog_stat=lambda _: changelog_pb2.StatReply(first=1, last=100), watch=watch)
+    results = change_search.search(client, change_search.ChangeQuery("main", b"", "", None), Clock())
+    visit = SimpleNamespace(query=FormFields(b""), tops=lambda _: [b""], login=SimpleNamespace(name=""), missing=())
+    template = rendering.environment().get_template("changelog.html")
+    page = template.render(visit=visit, title="", menu=(), live=False, stale="", names=["main"], volume="main", results=results)
+    assert ("when this cluster was a mirror are missing" in page) == (gap_index is not None)
 
 
 def test_dashboard_logins_expire_and_are_limited_per_identity():
