@@ -14,6 +14,7 @@ import yaml
 
 from keelfs import __version__
 from keelfs.cli.commands.csi.meta import _read_backup_values
+from keelfs.core.naming import VOLUME_NAME
 from keelfs.csi.meta.backups import BackupValues
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.pod_options import ContainerOptions
@@ -30,7 +31,7 @@ _MANAGED = {
         "podLabels": {"team": "storage"},
         "env": [{"name": "LEVEL", "value": "all"}],
         "caBundle": "authorities",
-        "proxy": {"url": "http://proxy:3128"},
+        "proxy": {"url": "http://proxy:3128", "except": [".example.org", "10.0.0.0/8", "fd00::/8"]},
         "hostNetwork": True,
         "nodeSelector": {"pool": "system"},
         "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}},
@@ -94,6 +95,11 @@ def test_chart_image_and_program_have_the_same_version() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == __version__
     assert f"image: {KEELFS}\n" in MANIFESTS.read_text()
+
+
+def test_the_chart_accepts_the_same_volume_names_as_the_servers() -> None:
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    assert schema["properties"]["volume"]["properties"]["name"]["pattern"] == f"^{VOLUME_NAME.pattern}$"
 
 
 def test_the_reference_documents_every_chart_value() -> None:
@@ -249,6 +255,11 @@ def test_pod_options_reach_all_pods_and_https_proxy_is_set_only_in_keelfs_contai
         for container in (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"]):
             names = [variable["name"] for variable in container.get("env", ())]
             assert names.count("HTTPS_PROXY") == names.count("LEVEL") == (container["image"] == KEELFS), component
+
+
+def test_domains_and_address_ranges_can_bypass_the_proxy() -> None:
+    variables = {variable["name"]: variable.get("value") for variable in pods()["meta"]["spec"]["containers"][0]["env"]}
+    assert variables["NO_PROXY"].endswith(",.example.org,10.0.0.0/8,fd00::/8")
 
 
 def test_component_options_override_the_common_pod_options() -> None:

@@ -28,7 +28,7 @@ pods:
   caBundle: ""  # a ConfigMap whose ca.crt has the CA certificates of the store and the proxy
   proxy:  # for the store
     url: ""  # http://HOST:PORT
-    except: []  # hosts and domains
+    except: []  # hosts, domains and address ranges
   hostNetwork: false
   # These four do not apply to node and mount, which must run wherever applications run.
   nodeSelector: {}
