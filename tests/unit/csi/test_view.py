@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.api import Api, timestamp
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.node.mount_pod import OUT_OF_MEMORY
 from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
@@ -228,6 +229,13 @@ def test_a_healthy_pod_is_not_reported_as_a_problem(case):
 def test_a_problem_is_not_attributed_to_the_wrong_cause(case):
     key, objects = MISTAKEN[case]
     assert problem(survey(*objects)) == key
+
+
+@pytest.mark.parametrize("option", ["colour=red", "buffer_size=large", "direct_io"])
+def test_a_refused_mount_option_is_diagnosed_as_a_wrong_setting(option):
+    with pytest.raises(ClientError) as refusal:
+        CsiMountOptions.parse([option])
+    assert problem(survey(*starting(str(refusal.value)))) == "parameters"
 
 
 def test_unrelated_limits_and_placeholder_pods_cause_no_findings():
