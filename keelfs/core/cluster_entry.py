@@ -45,6 +45,7 @@ class SkipNumbers(Op):
 
     distance: int
     is_fork: bool = False
+    inodes_from: int = 0  # if set, only the inode counter is raised, to at least this number
 
 
 @operation("raise_format", "cluster.formats.raise_to", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,

@@ -11,7 +11,7 @@ Rules:
 - A cluster that finds a newer timeline than its own has been replaced, and stops writing.
 - A server that runs on a copy of a single server's data directory has the same cluster ID, and could continue the same
   timeline. So each leader registers as the timeline's writer. A leader that later finds another writer registered begins a new
-  timeline, which makes the other server stop writing.
+  timeline, which makes the other server stop writing. That server then stops this one too (`_stop_clone`).
 - The objects of deleted data are kept until the archive has recorded the deletion (`needed_ns`). So the latest archived state
   never refers to missing objects.
 - If the archive's store and a volume's store are both full, deletions would wait forever. The leader then lets them proceed. A
@@ -40,7 +40,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers
-from keelfs.core.cluster import backups, mirror, succession
+from keelfs.core.cluster import backups, forks, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -58,6 +58,7 @@ from keelfs.metaserver.changelog.block import START, Damaged, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
@@ -95,6 +96,7 @@ class _End(NamedTuple):
     about: changelog_pb2.ArchivedBase
     point: Point
     next_slice: int
+    next_ino: int
     time_s: float
     log_bytes: int
     is_last: bool
@@ -158,8 +160,9 @@ class Archiver:
     store is full, `stalled` is the newest timeline, which may be used only for reading and deleting.
     """
 
-    def __init__(self, resources: ServerResources) -> None:
+    def __init__(self, resources: ServerResources, writes: Writes) -> None:
         self._resources = resources
+        self._writes = writes
         self._txn = resources.store
         self._clock = resources.clock
         self._news = Notifier()
@@ -399,7 +402,7 @@ class Archiver:
                 break
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
-            segment.admins = self._resources.admins()
+            segment.admins, segment.next_ino = self._resources.admins(), numbers.counter(self._txn, keys.NEXT_INO)
             stored_bytes = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored_bytes, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
@@ -452,6 +455,8 @@ class Archiver:
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
             if _lacks_changes(history, has_written_them=is_own):
                 _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
+                if is_own:  # an old copy of the disk: mounts may still use the inode numbers of the lost files
+                    await self._skip_inodes(end.next_ino + forks.UNARCHIVED_INODES)
                 await in_thread(_list_end, archive, end)
         self._leave()
         has_base = end is not None and end.base.timeline == newest
@@ -464,6 +469,12 @@ class Archiver:
             await self._stall(Timeline(archive, Base(self._resources.config.group, newest, 0, ""), 0, 0, START), settings)
             raise
 
+    async def _skip_inodes(self, floor: int) -> None:
+        if numbers.counter(self._txn, keys.NEXT_INO) < floor:
+            result = await self._writes.call(ops.SkipNumbers(0, inodes_from=floor))
+            if result.errno:
+                raise MetaserverError(f"the inode numbers of the lost changes cannot be skipped: {result.detail}")
+
     async def _newest_timeline(self, archive: Archive) -> str:
         """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
         if not await in_thread(archive.exists):
@@ -471,11 +482,30 @@ class Archiver:
             raise ArchiveDamaged(text)
         *older, newest = await in_thread(archive.timelines, self._resources.config.group) or [""]
         if await self._is_replaced(archive, older, newest):
+            self._leave()  # at once, because the next call can fail or hang
+            if await self._stop_clone(archive, newest):
+                raise ArchiveDamaged(
+                    "two servers have run on clones of one disk, so neither makes backups or deletes data. Stop one for good. "
+                    f"At the other, run `keelfs backup setup --off`, then {_SET_UP}, and `keelfs fsck` for each volume"
+                )
             raise ArchiveDamaged(
                 "a cluster that was copied, restored, recovered or promoted has taken over these backups. Stop this one; if it "
                 f"must go on too, give it backups of its own with `keelfs backup setup --off`, and then {_SET_UP}"
             )
         return newest
+
+    async def _stop_clone(self, archive: Archive, newest: str) -> bool:
+        """If a clone has replaced this cluster, add a timeline that replaces both. Returns whether that timeline exists.
+
+        Neither knows which is the original, and each would delete data that the other needs. The timeline outlasts restarts.
+        """
+        group, cluster_id = self._resources.config.group, self._resources.cluster_id()
+        neither_id = f"clones of {cluster_id}"
+        # A timeline without a writer proves no clone, because it may be a late upload of a deposed leader.
+        if is_timeline_of(newest, cluster_id) and await in_thread(archive.writer, group, newest):
+            await self._resources.replicator.read_barrier()  # a deposed leader would mistake its successor for a clone
+            newest = await in_thread(archive.add_timeline, group, neither_id, self._describe_timeline())
+        return is_timeline_of(newest, neither_id)
 
     async def _is_replaced(self, archive: Archive, older: list[str], newest: str) -> bool:
         cluster_id = self._resources.cluster_id()
@@ -486,11 +516,13 @@ class Archiver:
         group, epoch = self._resources.config.group, succession.epoch(self._txn)
         return bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
 
+    def _describe_timeline(self) -> changelog_pb2.ArchivedTimeline:
+        return changelog_pb2.ArchivedTimeline(created_ns=self._resources.time.wall_ns(), epoch=succession.epoch(self._txn))
+
     async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
-        description = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
         self._own_timeline = ("", "")  # a failed upload may still have reached the store
-        name = await in_thread(archive.add_timeline, group, resources.cluster_id(), description)
+        name = await in_thread(archive.add_timeline, group, resources.cluster_id(), self._describe_timeline())
         self._own_timeline = archive.id, name
         return name
 
@@ -570,6 +602,7 @@ class Archiver:
             digest=point.digest,
             created_ns=resources.time.wall_ns(),
             next_slice=numbers.counter(self._txn, keys.NEXT_SLICE),
+            next_ino=numbers.counter(self._txn, keys.NEXT_INO),
             state_bytes=self._txn.stat().used_bytes,
             cluster_id=resources.cluster_id(),
             admins=resources.admins(),
@@ -701,14 +734,14 @@ def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
         with contextlib.suppress(ArchiveDamaged):
             [last] = archive.read_segments([segment])
             is_last = is_newest and segment.last == max([other.last for other in in_timeline])
-            return _End(
-                base, description, Point(segment.last, last.digest), last.next_slice, segment.stored.modified_s, size, is_last
-            )
+            point = Point(segment.last, last.digest)
+            return _End(base, description, point, last.next_slice, last.next_ino, segment.stored.modified_s, size, is_last)
     return _End(
         base,
         description,
         Point(base.at, description.digest),
         description.next_slice,
+        description.next_ino,
         description.created_ns / 1e9,
         0,
         is_newest and not in_timeline,

@@ -22,6 +22,8 @@ from keelfs.core.txn import WriteTxn
 APART: Final = 1 << 40
 #: A restart skips at least this many slice numbers.
 RESTART: Final = 1 << 26
+#: A state that is older than its backups skips their inode numbers, and this many more for changes that were not uploaded.
+UNARCHIVED_INODES: Final = 1 << 26
 #: A record in the object store cannot raise the slice counter beyond this, because anyone with the store's credentials can
 #: forge such a record.
 FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
@@ -32,6 +34,10 @@ def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
 
     A fork also closes all sessions, because their mounts may have used more numbers than the state records.
     """
+    if op.inodes_from:
+        with contextlib.suppress(CorruptState):  # as in `_add`
+            _add(txn, keys.NEXT_INO, max(op.inodes_from - numbers.counter(txn, keys.NEXT_INO), 0))
+        return Result()
     if not op.is_fork:
         # A Raft group owns only one in GROUPS_MAX ranges of numbers (numbers.py), so it must skip further to pass RESTART
         # numbers of its own.

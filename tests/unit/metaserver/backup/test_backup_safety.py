@@ -46,6 +46,7 @@ from tests.unit.metaserver.archived import (
     ask,
     back_up,
     deletable,
+    detach,
     files_in,
     fill,
     flush,
@@ -55,6 +56,7 @@ from tests.unit.metaserver.archived import (
 )
 
 REPLACED = "has taken over these backups|somebody else has changed the backups"
+CLONED = "clones of one disk"
 
 
 def archiver(site: Harness) -> Archiver:
@@ -187,11 +189,58 @@ async def test_a_server_and_its_disk_clone_do_not_keep_writing_the_same_timeline
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: archiver(site).timeline, "the original to continue its timeline")
         async with bucket.served(tmp_path / "copy") as copy:
-            await until(lambda: "has taken over" in archiver(copy).error, "the copy to be replaced")
+            await until(lambda: CLONED in archiver(copy).error and CLONED in archiver(site).error, "both to stop")
             monkeypatch.setattr(Archiver, "_upload", upload)
             await (await copy.peer()).create(b"file-3")
-            await fill(bucket, site, 2)
-            assert (files_in(await bucket.state()), len(bucket.archive.timelines(1))) == ({1, 2}, 2)
+            with pytest.raises(ClientError, match=CLONED):
+                await flush(copy)
+            assert (files_in(await bucket.state()), len(bucket.archive.timelines(1))) == ({1}, 3)
+
+
+@pytest.mark.full
+async def test_a_server_and_its_disk_clone_delete_nothing_until_one_gets_new_backups(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
+    async with bucket.served(tmp_path / "data") as site:
+        number = await bucket.write(peer := await site.peer(), 1)
+        await detach(peer)
+    clone_disk(tmp_path / "data", tmp_path / "copy")
+    async with bucket.served(tmp_path / "data") as site:
+        await detach(await site.peer())
+        await flush(site)
+        async with bucket.served(tmp_path / "copy") as copy:
+            await until(lambda: CLONED in archiver(copy).error and CLONED in archiver(site).error, "both to stop")
+    for name in ("copy", "data"):  # a restart releases neither
+        async with bucket.served(tmp_path / name) as site:
+            await remove(peer := await site.peer(), 1)
+            with pytest.raises(ClientError, match=CLONED):
+                await ask(site, lambda client: client.kept_for_backups("vol"))  # gc begins with this call
+            assert (archiver(site).needed_ns(), await deletable(peer)) == (-1, [])
+            await detach(peer)
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: [client.set_backups("", b""), client.set_backups(bucket.store.url, KEY)])
+        await flush(site)
+        peer = await site.peer()
+        assert await until(lambda: deletable(peer)) == [number]
+
+
+@pytest.mark.parametrize("other", ["successor", "predecessor"])
+async def test_another_leader_of_the_same_cluster_is_not_mistaken_for_a_clone(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other: str
+) -> None:
+    async def deposed() -> None:
+        raise ReplicationError("another node leads")
+
+    monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        newest = bucket.archive.add_timeline(1, site.server.cluster_id, changelog_pb2.ArchivedTimeline())
+        if other == "successor":
+            monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)
+            bucket.archive.set_writer(1, newest, other)
+        await until(lambda: ("another node leads" if other == "successor" else "has taken over") in archiver(site).error)
+        assert bucket.archive.timelines(1)[-1] == newest
 
 
 @pytest.mark.full

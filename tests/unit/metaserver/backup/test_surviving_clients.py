@@ -23,9 +23,9 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
-from tests.kit.servers.stream_peer import Harness
+from tests.kit.servers.stream_peer import Harness, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.archived import Bucket, flush
+from tests.unit.metaserver.archived import Bucket, detach, flush
 
 ROOT = Caller(0, 0, 0)
 LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
@@ -130,6 +130,34 @@ async def test_writes_fail_after_a_rollback_to_a_disk_that_lacks_the_session(tmp
         await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
         await until(lambda: writer.meta.connected)
         assert [await refusal(file.write(4, b"more")) for file in files] == [errno.EIO] * 2
+
+
+@pytest.mark.full
+async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_skips_none(
+    tmp_path: Path, bucket: Bucket
+) -> None:
+    async def start_and_create(disk: str, name: bytes) -> int:
+        async with bucket.served(tmp_path / disk) as site:
+            await flush(site)
+            ino = ino_of(await (peer := await site.peer()).create(name))
+            await detach(peer)
+            await flush(site)
+            return ino
+
+    kept = await start_and_create("data", b"kept")
+    for disk in ("first", "second"):
+        clone_disk(tmp_path / "data", tmp_path / disk)
+    lost, first, second = [await start_and_create(disk, b"new") for disk in ("data", "first", "second")]
+    assert kept + 1 == lost < first < second < 1 << 31
+
+
+async def test_an_open_file_whose_number_was_never_assigned_reveals_a_rollback(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
+        client = await connect(site, clients)
+        await store(await open_file(client, b"file"), 0, b"data")
+        client.meta.events.seen_files.subscribe(lambda: [pb.SeenFile(ino=1 << 30)])
+        client.meta.connector.reconnect("a test")
+        await until(lambda: client.meta.connector.was_told_gone_back)
 
 
 @pytest.mark.full
