@@ -33,6 +33,8 @@ _FTRUNCATE, _WRITES = {
 _POLLS_MAX: Final = 10  # how often to poll a thread that has sent its request but is not asleep yet
 _POLL_S: Final = 0.001
 _SLEEP_TIMEOUT_S: Final = 1.0
+#: A thread that waits for a truncation sleeps as soon as it gets a CPU. But after an aborted connection, it may never sleep.
+_TRUNCATION_TIMEOUT_S: Final = 30.0
 _YIELD_S: Final = 0.0001
 _WAKE_CPU_NS: Final = 500_000  # far more than the kernel needs to process an answer
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
@@ -149,24 +151,47 @@ async def waits_for_ofd_lock(pid: int) -> bool:
 
 
 async def wants_truncation(pid: int) -> bool | None:
-    """True if a thread waits in ftruncate(2), False if it waits in a write, and None otherwise."""
-    number = (await _sleeping_syscall(pid)).partition(" ")[0]
-    if number in _WRITES:
-        return False
-    return True if number == _FTRUNCATE else None
+    """Return whether a thread has asked for the truncation that it waits for, or None if that is unknown.
+
+    In case of doubt, returns False for a thread that is being killed. The signal can make its write fail inside the kernel,
+    and no program would see the result of its ftruncate(2).
+    """
+    until_s = time.monotonic() + _TRUNCATION_TIMEOUT_S
+    while time.monotonic() < until_s:
+        number = (await _sleeping_syscall(pid)).partition(" ")[0]
+        if number == _FTRUNCATE:
+            return True
+        if number in _WRITES or is_dying(pid):
+            return False
+        if not number:
+            break
+        if number != "running":  # io_uring, for example
+            functions = re.findall(r"\] (\w+)", await _stack_of(pid))
+            if "fuse_direct_IO" in functions:
+                return False
+            return True if "fuse_setattr" in functions else None
+    return None
 
 
 async def _sleeping_syscall(pid: int) -> str:
-    """Read /proc/PID/syscall once the thread sleeps. Empty if that fails."""
+    """Read /proc/PID/syscall once the thread sleeps. Returns "running" if it does not sleep soon, and "" on failure."""
     for _ in range(_POLLS_MAX):
         try:
             syscall = _syscall_of(pid)
         except OSError:
-            break
+            return ""
         if not syscall.startswith("running"):
             return syscall
         await asyncio.sleep(_POLL_S)
-    return ""
+    return "running"
+
+
+async def _stack_of(pid: int) -> str:
+    """Read the kernel stack of a sleeping thread, which needs CAP_SYS_ADMIN. Empty on failure."""
+    try:  # Read in a thread. The read waits for any execve(2) of the caller's process, which may wait for this mount.
+        return await asyncio.to_thread(Path(f"/proc/{pid}/stack").read_text)
+    except OSError:
+        return ""
 
 
 def parse_walking(stack: str) -> bool | None:
@@ -193,7 +218,4 @@ async def walks_path(pid: int) -> bool | None:
         if time.monotonic() > until_s:
             return None
         await asyncio.sleep(_POLL_S)
-    try:  # Read in a thread. The read waits for any execve(2) of the caller's process, which may wait for this mount.
-        return parse_walking(await asyncio.to_thread(Path(f"/proc/{pid}/stack").read_text))
-    except OSError:
-        return None
+    return parse_walking(await _stack_of(pid))
