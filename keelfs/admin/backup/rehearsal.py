@@ -1,18 +1,20 @@
 """Rehearses the restore of a Raft group in a temporary directory. It changes nothing in the store.
 
-It rebuilds the latest state, compares it with the live state key by key, and checks it and its objects as fsck does. For each
-earlier backup, it checks that the archive has a base and the log up to that backup. The data of earlier backups is checked as
+It rebuilds the latest state, compares it with the live state key by key, and checks it and its objects as fsck does. It also
+rebuilds the earlier backups, with one replay for each base that they depend on. The data of earlier backups is checked as
 part of the state, where their snapshots refer to it. The data of a backup without a snapshot, which exists only after the state
 has gone back in time, is not checked.
 
-Unless the last rehearsal has passed, it also rebuilds the earlier backups. An unusable backup fails the rehearsal, so every
-later rehearsal checks it again, until it is deleted or works.
+A scheduled rehearsal has limited time for earlier backups, and warns if it skips some. It skips none unless the last rehearsal
+has passed. So an unusable backup that was found once fails every later rehearsal, until it is deleted or works.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import tempfile
+import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -25,6 +27,7 @@ from keelfs.admin.backup.source import describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, MetadataView
+from keelfs.base.chance import CHANCE
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import reads
@@ -47,6 +50,9 @@ _DIGEST_S: Final = 600.0  # for each range of keys
 _NAMED_MAX: Final = 5
 #: How often a rehearsal starts over, when a busy cluster prunes the base that it is reading.
 _RESTARTS_MAX: Final = 2
+#: How long a scheduled rehearsal keeps starting replays of earlier backups. The leader pauses in proportion to a rehearsal's
+#: duration, so replaying weeks of a busy cluster's log would leave the latest state unchecked for weeks.
+_EARLIER_S: Final = 3600.0
 
 
 @dataclass(slots=True)
@@ -74,18 +80,22 @@ class RehearsalReport:
     further_groups: list[int] = field(default_factory=list)
 
 
-def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> RehearsalReport:
+def rehearse(
+    archive: Archive, group: int, live: AdminClient | None, progress: Progress, *, is_scheduled: bool = False
+) -> RehearsalReport:
     """Rehearse the restore of a Raft group. `live` is a client of the group if it is running.
 
     Raises ClientError or ObjectStoreError if the rehearsal cannot be carried out.
     """
     for _ in range(_RESTARTS_MAX):
         with contextlib.suppress(BaseReplaced):
-            return _rehearse_once(archive, group, live, progress)
-    return _rehearse_once(archive, group, live, progress)
+            return _rehearse_once(archive, group, live, progress, is_scheduled)
+    return _rehearse_once(archive, group, live, progress, is_scheduled)
 
 
-def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> RehearsalReport:
+def _rehearse_once(
+    archive: Archive, group: int, live: AdminClient | None, progress: Progress, is_scheduled: bool
+) -> RehearsalReport:
     report, target = RehearsalReport(group), RecoveryTarget(group)
     intact_up_to: dict[Base, int] = {}
     replayed: Base | None = None
@@ -124,8 +134,8 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
                 report.further_groups = further.restored
                 report.errors += further.losses()
         is_suspect = report.is_damaged or not _has_passed_before(replay.store)
-    if is_suspect:
-        intact_up_to |= _replay_earlier(archive, group, replayed, progress)
+    limit_s = _EARLIER_S if is_scheduled and not is_suspect else math.inf
+    intact_up_to |= _replay_earlier(archive, replayed, limit_s, progress, report)
     if live is None and group == FIRST and (reason := why_outdated(archive)):
         report.warnings.append(reason)
     _check_listed(archive, intact_up_to, report)
@@ -232,18 +242,26 @@ def _has_passed_before(txn: ReadTxn) -> bool:
     return bool(last.at_s) and not last.error
 
 
-def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progress: Progress) -> dict[Base, int]:
+def _replay_earlier(
+    archive: Archive, replayed: Base | None, limit_s: float, progress: Progress, report: RehearsalReport
+) -> dict[Base, int]:
     """For each base except `replayed`, rebuild the newest earlier backup that depends on it.
 
-    Return the last intact index of each base whose replay has failed.
+    Return the last intact index of each base whose replay has failed. No replay starts after `limit_s`.
     """
     listed, intact_up_to = archive.volumes()[1], {}
-    for base, (*_, last) in inventory.by_base(archive.bases(group), listed).items():
-        if base is None or base == replayed:
-            continue
+    dependents = inventory.by_base(archive.bases(report.group), listed)
+    bases = [base for base in dependents if base is not None and base != replayed]
+    CHANCE.shuffle(bases)  # so that rehearsals do not always skip the same ones
+    deadline_s = time.monotonic() + limit_s
+    for position, base in enumerate(bases):
+        if time.monotonic() >= deadline_s:
+            count = sum(len(dependents[skipped]) for skipped in bases[position:])
+            report.warnings.append(f"it had no time for {count} of the earlier backups; `keelfs backup verify` rebuilds all")
+            break
         with (
             tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
-            ArchiveReplay(archive, RecoveryTarget(group, last), Path(directory), progress) as replay,
+            ArchiveReplay(archive, RecoveryTarget(report.group, dependents[base][-1]), Path(directory), progress) as replay,
         ):
             try:
                 replay.run()

@@ -217,7 +217,9 @@ def verify(
         while group_clients:
             number = min(group_clients)
             live_client = group_clients.pop(number)
-            rehearsal = rehearse(opened.archive, number, live_client, silent if scheduled else byte_progress)
+            rehearsal = rehearse(
+                opened.archive, number, live_client, silent if scheduled else byte_progress, is_scheduled=scheduled
+            )
             results.append(rehearsal)
             if not group:
                 group_clients |= dict.fromkeys(rehearsal.further_groups)

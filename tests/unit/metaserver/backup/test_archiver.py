@@ -79,8 +79,8 @@ async def set_volume(site: Harness, **changes: int) -> None:
     await ask(site, lambda client: client.set_volume("vol", json.dumps(changes)))
 
 
-async def run_rehearsal(bucket: Bucket, site: Harness) -> RehearsalReport:
-    return await ask(site, lambda client: rehearse(bucket.archive, 1, client, silent))
+async def run_rehearsal(bucket: Bucket, site: Harness, *, is_scheduled: bool = False) -> RehearsalReport:
+    return await ask(site, lambda client: rehearse(bucket.archive, 1, client, silent, is_scheduled=is_scheduled))
 
 
 def count_backup_snapshots(site: Harness, peer: Peer) -> int:
@@ -531,6 +531,31 @@ async def test_rehearsals_report_the_backups_of_a_diverged_state_until_they_are_
         assert (await run_rehearsal(bucket, site)).errors == [earlier]
         await ask(site, lambda client: client.delete_backup(next(bucket.archive.describe(bucket.earlier()[1:]))))
         assert not (await run_rehearsal(bucket, site)).errors
+
+
+@pytest.mark.full
+async def test_a_rehearsal_finds_an_unusable_earlier_backup_behind_an_intact_latest_state(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: after a rehearsal had passed, the next ones only checked that the objects of older bases were listed."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        await back_up(site)
+        site.server.store.put(b"\xfe rot", b"x")
+        await bucket.write(peer, 2)
+        bad_backup = await back_up(site)
+        site.server.store.delete(b"\xfe rot")
+        await new_base(bucket, site)
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "", ""))
+        [error] = (await run_rehearsal(bucket, site, is_scheduled=True)).errors
+        assert bad_backup in error
+
+        monkeypatch.setattr("keelfs.admin.backup.rehearsal._EARLIER_S", 0.0)
+        [warning] = (await run_rehearsal(bucket, site, is_scheduled=True)).warnings
+        assert "no time for 2 of the earlier backups" in warning
+        assert (await run_rehearsal(bucket, site)).errors == [error], "a manual rehearsal has no time limit"
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, error, ""))
+        assert (await run_rehearsal(bucket, site, is_scheduled=True)).errors == [error], "nor has one after a failure"
 
 
 async def corrupt_value(site: Harness, key: bytes) -> ops.Repair:
