@@ -109,6 +109,11 @@ class Cluster:
         """Post a warning event about a pod. Never raises."""
         await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, reason, message, warning=True)
 
+    async def warn_node(self, reason: str, message: str) -> None:
+        """Post a warning event about this node. Never raises."""
+        node = {"name": self._node_name, "uid": self._node_name}  # as in the kubelet's events, which `kubectl describe` shows
+        await self._api.event({"apiVersion": "v1", "kind": "Node", "metadata": node}, reason, message, warning=True)
+
     async def secret_of(self, volume: str) -> tuple[str, str] | None:
         """The name and namespace of a PersistentVolume's node-stage Secret."""
         manifest = await self._api.get(api.PERSISTENT_VOLUME, volume) or {}

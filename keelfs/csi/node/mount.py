@@ -268,13 +268,13 @@ class NodeMount:
 
         The mount is unmounted while a pod serves it, and is removed once that pod has stored all data.
         """
-        has_holder, state = self._state.has_holder(), self._state.status().state
+        has_holder, status = self._state.has_holder(), self._state.status()
         # Wait for room on the node only as long as the token lasts. It is no longer renewed, and no pod can store anything once
         # it has expired.
         awaits_capacity = (
             self._pods.has_failure(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
         )
-        if (has_holder and state is HolderState.SERVING) or awaits_capacity:
+        if (has_holder and status.state is HolderState.SERVING) or awaits_capacity:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
         may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
@@ -283,12 +283,13 @@ class NodeMount:
         if self._mounted is not None and (self.is_serving or not may_hold_data):
             await ChildCall(child.remove, self.mountpoint).result()
             self._mounted = None
-        if may_hold_data and (has_holder or state is not HolderState.ENDED):
+        if may_hold_data and (has_holder or status.state is not HolderState.ENDED):
             if not has_holder:
                 await self._reconcile_pod()
             return False
-        if is_overdue and self.record.served:
-            _log.error("no mount pod could store the last changes of a mount", mount=self.home.name, why=self.problem())
+        is_stored = status.state is HolderState.ENDED and not status.error
+        if self.record.served and not is_stored:
+            await self._report_loss(self.problem() if is_overdue or status.error else "the mount pod was lost")
         await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.delete_all()
         (self._host.key_dir / self.home.name).unlink(missing_ok=True)
@@ -296,6 +297,14 @@ class NodeMount:
         (self.home / RECORD).unlink(missing_ok=True)
         await remove_tree(self.home)
         return True
+
+    async def _report_loss(self, cause: str) -> None:
+        """Log that unsynced changes may be lost, and post an event on the node, because the application pods are gone."""
+        message = (
+            f"unsynced changes in {self.record.volume}/{self.record.path} may be lost; check its newest files. Cause: {cause}"
+        )
+        _log.error(message, mount=self.home.name)
+        await self._host.cluster.warn_node("MountAbandoned", message)
 
     async def _report_problems(self) -> None:
         """Post events about persistent problems on the application pods."""

@@ -111,6 +111,9 @@ class FileCluster:
         with (self._directory / "events").open("a") as events:
             events.write(f"{pod['name']} {reason}: {message}\n")
 
+    async def warn_node(self, reason: str, message: str) -> None:
+        await self.warn({"name": "node"}, reason, message)
+
     async def secret_of(self, volume: str) -> tuple[str, str]:
         return volume, "keelfs"
 

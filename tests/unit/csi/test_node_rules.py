@@ -34,6 +34,7 @@ class FakeCluster:
 
     def __init__(self) -> None:
         self.by_name: dict[str, api.Json] = {"first": {"metadata": {"name": "first", "namespace": self.namespace}}}
+        self.warn_node = AsyncMock()
 
     async def delete_pod(self, name: str) -> None:
         self.by_name.pop(name, None)
@@ -96,6 +97,32 @@ async def test_an_unused_mount_waits_for_node_capacity_only_until_its_token_expi
     now_s += 601
     await until(running.done)
     assert not cluster.by_name
+    cluster.warn_node.assert_awaited_once()
+
+
+@pytest.mark.parametrize(
+    ("status", "has_served", "cause"),
+    [
+        (HolderStatus(HolderState.ENDED), True, ""),
+        (HolderStatus(HolderState.FAILED, "no such volume"), False, ""),
+        (HolderStatus(HolderState.ENDED, "some changes could not be stored"), True, "could not be stored"),
+        (HolderStatus(HolderState.SERVING), True, "the mount pod was lost"),
+    ],
+    ids=["stored", "never served", "not stored", "killed"],
+)
+async def test_a_teardown_that_may_lose_changes_posts_an_event_on_the_node(
+    mount: node_mount.NodeMount, host: Host, status: HolderStatus, has_served: bool, cause: str
+) -> None:
+    client = AsyncMock(api.Api, namespace="keelfs")
+    host.cluster, mount.record.served = Cluster(client, "node1", ""), has_served
+    write_status(mount.home / "state", status)
+    assert await mount._tear_down()
+    assert client.event.await_count == (1 if cause else 0)
+    if cause:
+        about, reason, message = client.event.await_args.args
+        assert (about["kind"], about["metadata"]["name"], reason) == ("Node", "node1", "MountAbandoned")
+        assert "in main/ may be lost" in message
+        assert cause in message
 
 
 async def test_a_node_mount_keeps_running_if_reporting_its_problem_fails(
