@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from keelfs.csi.api import Json
 
-DEFAULTS: Final = {"mountMemoryRequest": "256Mi", "mountMemoryLimit": "1Gi", "cacheSize": "1Gi"}
+DEFAULTS: Final = {"mountMemoryRequest": "256Mi", "mountMemoryLimit": "2Gi", "cacheSize": "1Gi"}
 _UNPRIVILEGED: Final = {
     "runAsUser": layout.USER,
     "runAsGroup": layout.USER,

@@ -163,11 +163,11 @@ def amounts(manifest, name):
 @pytest.mark.parametrize(
     ("requests", "limits", "cpu", "memory"),
     [
-        ({}, {}, ["100m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
-        ({"cpu": "2"}, {}, ["500m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
-        ({"cpu": "1"}, {"cpu": "8", "memory": "1Gi"}, ["250m", "2", "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
-        ({"cpu": "1000m"}, {"cpu": "1", "memory": "1Gi"}, ["500m", "500m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
-        ({}, {"cpu": "64", "memory": "1Ti"}, ["900m", "900m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
+        ({}, {}, ["100m", None, "50m", "500m"], ["256Mi", "2Gi", "64Mi", "128Mi"]),
+        ({"cpu": "2"}, {}, ["500m", None, "50m", "500m"], ["256Mi", "2Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1"}, {"cpu": "8", "memory": "1Gi"}, ["250m", "2", "50m", "500m"], ["256Mi", "2Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1000m"}, {"cpu": "1", "memory": "1Gi"}, ["500m", "500m", "200m", "200m"], ["2Gi", "2Gi", "128Mi", "128Mi"]),
+        ({}, {"cpu": "64", "memory": "1Ti"}, ["900m", "900m", "200m", "200m"], ["2Gi", "2Gi", "128Mi", "128Mi"]),
     ],
     ids=["nothing", "a busy application", "a quota on limits", "Guaranteed", "many cores"],
 )
@@ -202,8 +202,8 @@ async def test_unreadable_limit_ranges_cause_only_a_warning(api, monkeypatch):
     [
         (
             {"limits": {"cpu": "2", "memory": "1Gi"}},
-            {"cpu": "3", "memory": "2176Mi"},
-            {"cpu": "3", "memory": "2176Mi"},
+            {"cpu": "3", "memory": "3200Mi"},
+            {"cpu": "3", "memory": "3200Mi"},
             ["2", "2"],
         ),
         ({"requests": {"cpu": "1"}, "limits": {"cpu": "4"}}, {"cpu": "1300m"}, {"cpu": "6500m"}, ["1", "4"]),
