@@ -6,14 +6,17 @@ BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
 DLIO   := .venv-dlio
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
-IMAGE  ?= localhost/keelfs:$(VERSION)
+# Whoever publishes a release replaces these two placeholders.
+MAINTAINER ?= KeelFS maintainers <maintainers@keelfs.example>
+REGISTRY ?= localhost
+IMAGE  ?= $(REGISTRY)/keelfs:$(VERSION)
 LOCK   := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock'
 COMPILE := $(LOCK) pyproject.toml
 
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel package-tree deb rpm chart packages needs-root setup-dist setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 ##@ Getting started
 
@@ -80,7 +83,7 @@ lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements/runtime.lock
 	$(COMPILE) --group build --extra dev -c requirements/runtime.lock -o requirements/dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements/dev.lock -o requirements/image.lock
-	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements/dev.lock -o requirements/deb.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements/dev.lock -o requirements/package.lock
 	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements/protoc.lock
 
 clean:           ## remove what setup and tests made
@@ -134,8 +137,8 @@ kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they
 slurm: setup-dev setup-slurm ## the Slurm guide and the users' page on a real Slurm, which they start; needs root and micromamba
 	KEELFS_TEST_SLURM=1 $(BIN)/python -m pytest tests/slurm
 
-packages: needs-root setup-packages deb ## the package, its guides and the playbook on four machines with systemd; needs root and Debian 12
-	KEELFS_TEST_PACKAGE=$$(realpath dist/keelfs_$(VERSION)-*.deb) $(BIN)/python -m pytest tests/packages
+packages: needs-root setup-dev setup-packages deb rpm ## both packages, the guides and the playbook on clean machines with systemd; needs root and micromamba
+	KEELFS_TEST_PACKAGES=$(abspath dist) $(BIN)/python -m pytest tests/packages
 
 ##@ Benchmarks
 
@@ -169,16 +172,22 @@ bench-worst: setup-dev ## the leader's longest step for the worst input of every
 
 ##@ Packaging
 
-dist: deb chart image ## the sdist, the wheel, the Debian package, the Helm chart and the image, in dist/
+dist: deb rpm chart image ## the sdist, the wheel, the .deb, the .rpm, the Helm chart and the image, in dist/
 
-wheel: setup-dev ## the sdist, and the wheel built from it
-	$(BIN)/python -m build --no-isolation
+wheel: setup     ## the sdist and the wheel
+	$(BIN)/python -m hatchling build
 
-deb: wheel       ## the Debian package for this machine's distribution
-	packaging/build-deb dist/keelfs-$(VERSION)-py3-none-any.whl dist
+deb: package-tree ## the package for Debian and Ubuntu, with MAINTAINER='NAME <ADDRESS>'; needs micromamba
+rpm: package-tree ## the same for Rocky Linux and RHEL
+deb rpm package-tree: export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || date +%s)
+# Both package managers sort 1.0~rc1 before 1.0.
+deb rpm:
+	packaging/build-$@ build/tree "$$(echo $(VERSION) | sed -E 's/\.?(a|b|rc|dev)/~\1/')" "$(MAINTAINER)" dist
 
-chart: setup-dev ## the Helm chart; needs helm or micromamba
-	"$$(command -v helm || $(BIN)/python -c 'from tests.kit.real.programs import helm; print(helm())')" package packaging/helm/keelfs -d dist
+chart: setup-dev ## the Helm chart, for the image in REGISTRY; needs helm or micromamba
+	rm -rf build/chart && mkdir -p build && cp -rL packaging/helm/keelfs build/chart
+	sed -i 's|repository: localhost/keelfs$$|repository: $(REGISTRY)/keelfs|' build/chart/values.yaml
+	"$$(command -v helm || $(BIN)/python -c 'from tests.kit.real.programs import helm; print(helm())')" package build/chart -d dist
 
 image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
 	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
@@ -186,6 +195,13 @@ image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPO
 	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
 
 # Prerequisites of the targets above.
+
+package-tree: setup-dist wheel
+	rm -rf build/tree
+	packaging/build-tree dist/keelfs-$(VERSION)-py3-none-any.whl build/tree
+
+setup-dist:
+	PYTHON="$(PYTHON)" .ci/setup dist
 
 setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images

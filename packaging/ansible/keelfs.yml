@@ -14,6 +14,7 @@
     client: mount-{{ inventory_hostname }}
     unit: keelfs-meta@{{ node }}.service
     servers: "{{ groups.keelfs_servers | map('extract', hostvars, 'keelfs_address') | join(',') }}"
+    package: /var/cache/keelfs{{ keelfs_package | splitext | last }}
     as_admin: env KEELFS_CONFIG={{ secrets | quote }}/keelfs.toml keelfs
     node_options: --data /var/lib/keelfs/{{ node }} --name {{ node }} --listen {{ keelfs_address }}:7420 --certs /etc/keelfs
     credentials: |
@@ -101,10 +102,15 @@
       diff: false
       block:
         - name: Copy the package
-          ansible.builtin.copy: {src: "{{ keelfs_package }}", dest: /var/cache/keelfs.deb, mode: "0644"}
+          ansible.builtin.copy: {src: "{{ keelfs_package }}", dest: "{{ package }}", mode: "0644"}
 
-        - name: Install the package
-          ansible.builtin.apt: {deb: /var/cache/keelfs.deb}
+        - name: Install the .deb
+          ansible.builtin.apt: {deb: "{{ package }}"}
+          when: not package.endswith('.rpm')
+
+        - name: Install the .rpm
+          ansible.builtin.dnf: {name: "{{ package }}", disable_gpg_check: true} # the package is not signed
+          when: package.endswith('.rpm')
 
         - name: Copy the CA's certificate
           ansible.builtin.copy: {src: "{{ secrets }}/ca.crt", dest: /etc/keelfs/, mode: "0644"}
@@ -233,7 +239,7 @@
     # Unlike a handler, this also finds what an interrupted run has changed.
     - name: Find what has changed since the node started
       ansible.builtin.shell: >-
-        find /usr/lib/keelfs/current /etc/keelfs/meta-{{ node }}.env /etc/keelfs/{{ node }}.crt
+        find /usr/lib/keelfs/bin/python /etc/keelfs/meta-{{ node }}.env /etc/keelfs/{{ node }}.crt
         -newermt "$(systemctl show --timestamp=us+utc -P ExecMainStartTimestamp {{ unit }})"
       become: true
       register: newer

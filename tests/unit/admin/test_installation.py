@@ -116,16 +116,17 @@ def test_hiding_mounts_from_updatedb_is_idempotent(tmp_path: Path, before: str, 
 @pytest.mark.full
 @pytest.mark.parametrize("event", ["configure", "triggered"])
 @pytest.mark.parametrize("before", ['PRUNEFS="nfs"\n', 'PRUNEFS="nfs fuse.keelfs"\n'])
-def test_the_deb_package_edits_updatedb_conf_and_reverts_only_its_own_change(tmp_path: Path, event: str, before: str) -> None:
+def test_the_package_edits_updatedb_conf_and_reverts_only_its_own_change(tmp_path: Path, event: str, before: str) -> None:
     def run(script: str, argument: str) -> str:
-        text = (Path(__file__).parents[3] / "packaging/deb" / script).read_text()
+        text = (Path(__file__).parents[3] / "packaging/scripts" / script).read_text()
         text = text.replace("/usr/lib/keelfs/bin/python", "$PYTHON").replace("systemd-sysusers", ":")
         for directory in ("/usr/lib/", "/etc/", "/run/"):
             text = text.replace(directory, f"{tmp_path}/")
         subprocess.run(["env", f"PYTHON={sys.executable}", "sh", "-c", text, script, argument], check=True)
         return config.read_text()
 
-    (tmp_path / "keelfs/packaged").mkdir(parents=True)
+    for name in ("bin", "packaged"):
+        (tmp_path / "keelfs" / name).mkdir(parents=True)
     (config := tmp_path / "updatedb.conf").write_text(before)
     assert run("postinst", event) == run("postrm", "upgrade") == run("postinst", event) == 'PRUNEFS="nfs fuse.keelfs"\n'
     assert run("postrm", "remove") == before

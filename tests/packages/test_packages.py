@@ -1,4 +1,4 @@
-"""The Debian package on clean machines with systemd. `make packages` builds it, and runs this."""
+"""The .deb and the .rpm on clean machines with systemd. `make packages` builds them, and runs this."""
 
 from __future__ import annotations
 
@@ -18,10 +18,15 @@ from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow
 from tests.kit.waiting import wait_for
 
-PACKAGE: Final = os.environ.get("KEELFS_TEST_PACKAGE", "")
-pytestmark = [pytest.mark.deployment, pytest.mark.timeout(1800), pytest.mark.skipif(not PACKAGE, reason="run `make packages`")]
+DIST: Final = os.environ.get("KEELFS_TEST_PACKAGES", "")
+pytestmark = [pytest.mark.deployment, pytest.mark.timeout(1800), pytest.mark.skipif(not DIST, reason="run `make packages`")]
 
 _HOSTS: Final = Path(__file__).with_name("hosts")
+_CHECK: Final = Path(__file__).with_name("check-installation")
+_ON_BOTH_DEBIANS: Final = pytest.mark.parametrize("hosts", ["SUITE=bookworm", "SUITE=trixie"], indirect=True)
+#: Ansible needs Python and python3-apt on its hosts.
+_WITH_TOOLS: Final = pytest.mark.parametrize("hosts", ["EXTRA=ansible-core,python3-apt,rpm"], indirect=True, ids=["with tools"])
+_CODE: Final = "lib/python3*/site-packages/keelfs"
 _NODES: Final = ("n1", "n2", "n3")
 _PRELUDE: Final = """
 exec 2>&1; set -e -o pipefail; export LANG=C.UTF-8
@@ -34,8 +39,8 @@ _NEXT: Final = "99.0.0"
 _MAKE_NEXT: Final = f"""
 dpkg-deb -R keelfs_*.deb next
 sed -i 's/^Version: .*/Version: {_NEXT}/' next/DEBIAN/control
-sed -i 's/^__version__ = .*/__version__ = "{_NEXT}"/' next/usr/lib/keelfs/packaged/keelfs/__init__.py
-rm next/usr/lib/keelfs/packaged/keelfs/__pycache__/__init__.*
+sed -i 's/^__version__ = .*/__version__ = "{_NEXT}"/' next/usr/lib/keelfs/packaged/{_CODE}/__init__.py
+rm next/usr/lib/keelfs/packaged/{_CODE}/__pycache__/__init__.*
 dpkg-deb -Zzstd -z1 -b next keelfs.deb
 rm -r next
 """
@@ -77,20 +82,52 @@ class Hosts:
         wait_for(lambda: self.attempt(host, "test ! -e /run/old-boot").returncode == 0, f"the reboot of {host}", 240, every_s=1)
 
 
+def package(suffix: str) -> Path:
+    """Return the newest package of a kind."""
+    return max(Path(DIST).glob(f"keelfs*{suffix}"), key=os.path.getmtime)
+
+
 @pytest.fixture
-def hosts(tmp_path: Path) -> Iterator[Hosts]:
+def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Hosts]:
+    """Four machines with both packages in /root. The parameter is a variable for the script `hosts`."""
     directory = tmp_path / "hosts"
     try:
-        subprocess.run([_HOSTS, "up", directory, PACKAGE], check=True)
+        subprocess.run(["env", request.param, _HOSTS, "up", directory, package(".deb"), package(".rpm"), _CHECK], check=True)
         yield Hosts(directory)
     finally:
         subprocess.run([_HOSTS, "down", directory], check=True)
 
 
 def test_lintian_finds_no_error() -> None:
-    subprocess.run(["lintian", "--fail-on=error", PACKAGE], check=True)
+    subprocess.run(["lintian", "--fail-on=error", package(".deb")], check=True)
 
 
+@_ON_BOTH_DEBIANS
+def test_the_deb_needs_no_python_and_trusts_the_hosts_certificate_authorities(hosts: Hosts) -> None:
+    hosts.run("desk", f'{_INSTALL}; fails command -v python3; ./{_CHECK.name}; test -z "$(dpkg --verify keelfs)"')
+
+
+@_WITH_TOOLS
+def test_rpm_installs_upgrades_and_removes_the_rpm(hosts: Hosts) -> None:
+    """The machine is a Debian, so this tests the files and the scripts, but not the names of the dependencies."""
+    assert "digests OK" in hosts.run("desk", "rpm --checksig *.rpm")
+    assert all(line.startswith("keelfs") for line in hosts.run("desk", "rpm -qp --provides *.rpm").splitlines())
+    hosts.run("desk", "echo 'PRUNEFS=\"nfs\"' >/etc/updatedb.conf; rpm -i --nodeps *.rpm; grep fuse.keelfs /etc/updatedb.conf")
+    hosts.run("desk", f"id keelfs; ./{_CHECK.name}; rpm --verify --nodeps keelfs; keelfs up -d keel mnt")
+
+    library = "/usr/lib/keelfs/bin/python -Ic 'import json; print(json.__file__)'"
+    old_library = hosts.run("desk", library)
+    for _ in range(2):  # the second upgrade would remove an unused release
+        assert "keep the old release" in hosts.run("desk", "rpm --reinstall --nodeps *.rpm")
+    assert hosts.run("desk", library) != old_library
+    hosts.run("desk", f"echo data >mnt/file; sync mnt/file; test -s {old_library}")
+
+    assert "Unmount these first" in hosts.run("desk", "fails rpm -e keelfs; keelfs --version")
+    hosts.run("desk", "keelfs down keel; touch /etc/keelfs/ca.key; rpm -e keelfs")
+    hosts.run("desk", "test ! -e /usr/lib/keelfs; test -e /etc/keelfs/ca.key; fails grep keelfs /etc/updatedb.conf")
+
+
+@_ON_BOTH_DEBIANS
 @pytest.mark.examples(page="docs/guides/three-nodes.md")
 @pytest.mark.examples(page="docs/guides/mount-at-boot.md")
 @pytest.mark.examples(page="docs/guides/add-users.md")
@@ -122,6 +159,7 @@ def test_a_cluster_set_up_by_the_guides_survives_reboots_and_package_removal(hos
     hosts.run("desk", "keelfs client install-mount-helper; umount /mnt/team; apt-get purge -y keelfs")
 
 
+@_WITH_TOOLS
 @pytest.mark.examples(page="docs/guides/ansible.md")
 def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts) -> None:
     hosts.run("desk", _INSTALL)
@@ -135,9 +173,9 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
 
     admin = "export KEELFS_CONFIG=secrets/keelfs.toml; keelfs"
     hosts.run("desk", f"{_MAKE_NEXT}\necho {shlex.quote(_LOAD)} >load; systemd-run bash -eo pipefail /root/load")
-    old = hosts.run("n1", "realpath /usr/lib/keelfs/current").strip()
+    old = Path(hosts.run("n1", "realpath /usr/lib/keelfs/bin/python")).parents[1]
     hosts.run("n1", "scp desk:keelfs.deb .; dpkg -i keelfs.deb; dpkg-reconfigure keelfs")
-    assert __version__ in hosts.run("n1", f"cat {old}/keelfs/__init__.py")
+    assert __version__ in hosts.run("n1", f"cat {old}/{_CODE}/__init__.py")
     assert _NEXT not in hosts.run("desk", f"{admin} status 10.0.0.1")
     hosts.run("desk", _PLAY)
     assert len(re.findall(rf"(?m)^n\d .* {_NEXT}", hosts.run("desk", f"{admin} status 10.0.0.1"))) == 3
