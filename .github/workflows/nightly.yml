@@ -3,20 +3,24 @@ name: Nightly
 on:
   schedule:
     - cron: "17 2 * * *"
+  workflow_call:
   workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
+  packages:
+    uses: ./.github/workflows/packages.yml
+
   long:
     name: ${{ matrix.goal }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        goal: [kubernetes, system, jepsen]
+        goal: [kubernetes, slurm, system, jepsen]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -111,5 +111,5 @@ def test_the_table_of_extras_matches_pyproject_toml() -> None:
 
 
 def test_the_changelog_and_the_helm_chart_have_the_package_version() -> None:
-    assert re.findall(r"(?m)^## (.*)", (ROOT / "CHANGELOG.md").read_text())[0] in (__version__, "Unreleased")
+    assert re.findall(r"(?m)^## (\S+)", (ROOT / "CHANGELOG.md").read_text())[0] in (__version__, "Unreleased")
     assert f"\nappVersion: {__version__}\n" in (ROOT / "packaging/helm/keelfs/Chart.yaml").read_text()

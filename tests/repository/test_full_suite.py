@@ -108,3 +108,9 @@ def test_the_rotating_cases_of_a_test_are_in_the_same_part_of_the_suite() -> Non
 def test_the_nightly_workflow_runs_every_part() -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
     assert workflow["jobs"]["test-full"]["strategy"]["matrix"]["part"] == ["1/4", "2/4", "3/4", "4/4"]
+
+
+def test_the_release_workflow_publishes_only_after_the_full_tests() -> None:
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+    assert "./.github/workflows/nightly.yml" in [jobs[name].get("uses") for name in jobs["release"]["needs"]]
+    assert jobs["site"]["needs"] == "release"
