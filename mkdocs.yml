@@ -63,14 +63,17 @@ nav:
   - Guides:
       - First steps:
           - guides/install.md
+          - guides/three-nodes.md
+          - guides/acls.md
+          - guides/quotas.md
+          - guides/two-sites.md
+      - Deployment:
           - guides/clouds.md
           - guides/share-a-directory.md
-          - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/add-users.md
           - guides/ansible.md
           - guides/learners.md
-          - guides/two-sites.md
           - guides/kubernetes.md
       - Slurm:
           - guides/slurm.md

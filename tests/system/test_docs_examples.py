@@ -30,10 +30,12 @@ from tests.kit.real import programs
 from tests.kit.real.cluster import SUITE_SETTINGS
 from tests.kit.real.zygote import Zygote, zygote
 
-_TIMEOUT_S = 240
+_TIMEOUT_S = 480
 _POLICIES = "docs/guides/policies.md"
 _S3_PORT = 9000
 _S3 = f"http://127.0.0.1:{_S3_PORT}"
+#: The guides' practice directories move to /home, which is private to the test.
+_PLACEHOLDERS = {"https://s3.example.org": _S3, "/srv/try-": "/home/try-"}
 
 #: Runs a command in its own namespaces. When it exits, all processes that it left running are killed.
 _MACHINE = ("unshare", "--net", "--uts", "--mount", "--propagation=private", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -55,6 +57,13 @@ done
 mount --rbind home /home
 cd
 umask 022
+"""
+
+#: Keeps the accounts that a page creates off the real machine.
+_PRIVATE_ACCOUNTS = """
+mount -t tmpfs none /var/log
+cp -a /etc /var/log/
+mount --bind /var/log/etc /etc
 """
 
 #: Runs in a separate process, because moto patches other libraries.
@@ -114,24 +123,25 @@ def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Pat
 @pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
-def test_the_guides_for_three_nodes_and_mounting_at_boot_work_as_written(
+def test_the_first_guides_work_one_after_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One machine acts as all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
     monkeypatch.delenv(REFRESH, raising=False)
     stand_ins = Path(__file__).with_name("hosts_guides.sh")
     source = shlex.join(["source", str(stand_ins), str(Path(sys.executable).with_name("keelfs"))])
-    *blocks, last = blocks_of("docs/guides/three-nodes.md", "hosts") + blocks_of("docs/guides/mount-at-boot.md", "hosts")
+    pages = [f"docs/guides/{name}.md" for name in ("three-nodes", "mount-at-boot", "acls", "quotas", "two-sites")]
+    *blocks, last = (block for page in pages for block in blocks_of(page) + blocks_of(page, "hosts"))
     follow(
         [*blocks, replace(last, steps=(*last.steps, Step("umount /mnt/team")))],
         machine(tmp_path, zygote().run_script, f"{source}\n{_PREPARE}"),
-        {"https://s3.example.org": _S3, "/root": "/home/alice", "/mnt/team": "/home/alice/team"},
+        {**_PLACEHOLDERS, "/root": "/home/alice", "/mnt/team": "/home/alice/team"},
     )
 
 
 def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = "") -> None:
     """Run the page's blocks in a shell that `start` starts, after the script `first`."""
-    follow(blocks_of(page), machine(tmp_path, start, _PREPARE + first), {"https://s3.example.org": _S3})
+    follow(blocks_of(page), machine(tmp_path, start, _PREPARE + first), _PLACEHOLDERS)
 
 
 def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], prepare: str) -> Callable[[str], str]:
@@ -141,8 +151,9 @@ def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str
 
     def run(script: str) -> str:
         grpcurl = f":{programs.grpcurl().parent}" if "grpcurl " in script else ""
+        accounts = _PRIVATE_ACCOUNTS if "useradd " in script else ""
         return start(
-            [*_MACHINE, "bash", "-e", "-c", prepare + (_START_S3 if _S3 in script else "") + script],
+            [*_MACHINE, "bash", "-e", "-c", accounts + prepare + (_START_S3 if _S3 in script else "") + script],
             cwd=tmp_path,
             env={
                 "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin{grpcurl}",
