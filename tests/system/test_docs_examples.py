@@ -123,9 +123,7 @@ def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Pat
 @pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
-def test_the_first_guides_work_one_after_another(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_first_guides_work_one_after_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One machine acts as all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
     monkeypatch.delenv(REFRESH, raising=False)
     stand_ins = Path(__file__).with_name("hosts_guides.sh")

@@ -23,7 +23,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.objects import ownership, policies
 from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError, store_errors
-from keelfs.objects.stores import open_store
+from keelfs.objects.stores import make_store, open_store
 from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient
 
@@ -32,13 +32,15 @@ _LISTS: Final = "keelfs-mirror.prefixes/"
 
 
 def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
-    """Record `mirror` as the owner of the store. Raises ClientError.
+    """Record `mirror` as the owner of the store, which is created if it is missing. Raises ClientError.
 
     `mirror` is a human-readable name, with which the same mirror can claim the store again. `volumes` are the source's volumes.
     `adopt` takes the store over from a cluster that no longer exists.
     """
     volumes = list(volumes)
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:
+        if not adopt and make_store(url):
+            say(f"created {url}")
         store.probe()
         for volume in volumes:
             _require_not_source_store(store, url, volume)
