@@ -443,7 +443,6 @@ def _take_ownership(
         host=socket.gethostname(),
         since_s=int(time.time()),
         next_slice=numbers.counter(replay.store, keys.NEXT_SLICE),
-        next_ino=numbers.counter(replay.store, keys.NEXT_INO),
         archive=backups.archive_id(replay.store),
     )
     for volume_data in data:
