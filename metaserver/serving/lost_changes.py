@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 
-from keelfs.core import footprint, keys, numbers, reads
+from keelfs.core import footprint, keys, reads
 from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.core.txn import ReadTxn
@@ -31,11 +31,7 @@ def has_gone_back(txn: ReadTxn, attach: Attach, guard: Guard | None) -> bool:
                 return True
         for seen_file in attach.seen_files[:EVIDENCE_MAX]:
             # Skip files in snapshots, because a later snapshot may reuse their inode numbers.
-            if not is_live(seen_file.ino):
-                continue
-            if seen_file.ino >= numbers.counter(txn, keys.NEXT_INO):  # the state has lost the file's creation
-                return True
-            inode = footprint.find(txn, seen_file.ino)
+            inode = footprint.find(txn, seen_file.ino) if is_live(seen_file.ino) else None
             if inode is None or inode.volume != session.volume or (guard is not None and not guard.may_read(inode)):
                 continue
             if inode.version < seen_file.version >> VERSION_SHIFT:

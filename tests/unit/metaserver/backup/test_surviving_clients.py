@@ -25,7 +25,7 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.archived import Bucket, detach, flush
+from tests.unit.metaserver.archived import Bucket, ask, detach, flush
 
 ROOT = Caller(0, 0, 0)
 LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
@@ -151,13 +151,25 @@ async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_s
     assert kept + 1 == lost < first < second < 1 << 31
 
 
-async def test_an_open_file_whose_number_was_never_assigned_reveals_a_rollback(tmp_path: Path, bucket: Bucket) -> None:
-    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
-        client = await connect(site, clients)
-        await store(await open_file(client, b"file"), 0, b"data")
-        client.meta.events.seen_files.subscribe(lambda: [pb.SeenFile(ino=1 << 30)])
-        client.meta.connector.reconnect("a test")
-        await until(lambda: client.meta.connector.was_told_gone_back)
+@pytest.mark.full
+async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path: Path, bucket: Bucket) -> None:
+    """Its number is above the inode counter, which is therefore no evidence of another rollback."""
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            await (await site.peer()).create(b"gone")
+            client = await connect(site, clients)
+            await open_file(client, b"gone")
+        await until(lambda: not client.meta.connected)
+        async with bucket.served(tmp_path / "new", listen=site.listen):
+            await until(lambda: client.meta.connected)
+            session = client.meta.session_id
+        await until(lambda: not client.meta.connected)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await until(lambda: client.meta.connected)
+        assert client.meta.session_id == session
 
 
 @pytest.mark.full
