@@ -257,6 +257,7 @@ class Archiver:
         if (backups.settings(self._txn) or BackupSettings()) != self._settings:
             self._leave()
             self.stalled = None
+            self._own_timeline = ("", "")  # a copy of the archive in another store numbers its timelines independently
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
         self._news.notify_all()
@@ -376,6 +377,7 @@ class Archiver:
         """Register this leadership as the timeline's writer, unless it already has."""
         archive, base = timeline.archive, timeline.base
         if self._registered_in != (archive.id, base.timeline):
+            await self._resources.replicator.read_barrier()  # a successor would mistake a deposed writer for a clone
             # Ignore a failure, which the next check retries. Raising here would make it impossible to delete backups from a
             # full store.
             with contextlib.suppress(ObjectStoreError):
@@ -502,7 +504,7 @@ class Archiver:
         group, cluster_id = self._resources.config.group, self._resources.cluster_id()
         neither_id = f"clones of {cluster_id}"
         # A timeline without a writer proves no clone, because it may be a late upload of a deposed leader.
-        if is_timeline_of(newest, cluster_id) and await in_thread(archive.writer, group, newest):
+        if is_timeline_of(newest, cluster_id) and await in_thread(archive.writer, group, newest) != "":
             await self._resources.replicator.read_barrier()  # a deposed leader would mistake its successor for a clone
             newest = await in_thread(archive.add_timeline, group, neither_id, self._describe_timeline())
         return is_timeline_of(newest, neither_id)

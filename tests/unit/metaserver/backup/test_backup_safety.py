@@ -299,6 +299,35 @@ async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Pat
         assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
 
 
+async def test_a_leader_that_is_deposed_while_it_begins_a_timeline_does_not_register_as_its_writer(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its successor would mistake it for a clone, and end the backups for good."""
+
+    async def read_barrier() -> None:
+        if len(bucket.archive.timelines(1)) > 1:
+            raise ReplicationError("another node leads")
+
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", read_barrier)
+        archiver(site).on_damage(site.server.store.index_applied)
+        await until(lambda: archiver(site).error or archiver(site).timeline)
+        assert not bucket.archive.writer(1, bucket.archive.timelines(1)[1])
+
+
+async def test_a_leader_that_returns_from_an_old_copy_of_its_backups_sees_no_clone(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        copy = Bucket(shutil.copytree(bucket.path, tmp_path / "copy"))
+        for number in (2, 3):  # each begins a timeline that the copy lacks
+            await bucket.write(await site.peer(), number)
+            archiver(site).on_damage(site.server.store.index_applied)
+            await flush(site)
+        await ask(site, lambda client: [client.set_backups(target.store.url, KEY) for target in (copy, bucket)])
+        await bucket.assert_restorable(site)
+
+
 async def test_the_archive_of_a_running_cluster_cannot_be_deleted_despite_an_end_marker(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         assert bucket.archive.end(site.server.cluster_id, "a copy of its data directory has turned the backups off")
