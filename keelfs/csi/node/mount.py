@@ -34,6 +34,7 @@ from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import remove_tree, write_private
 from keelfs.csi.node.state_dir import StateDir
+from keelfs.csi.parameters import in_snapshot
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover.status import HolderState
 
@@ -288,7 +289,7 @@ class NodeMount:
                 await self._reconcile_pod()
             return False
         is_stored = status.state is HolderState.ENDED and not status.error
-        if self.record.served and not is_stored:
+        if self.record.served and not is_stored and not self._is_read_only():
             await self._report_loss(self.problem() if is_overdue or status.error else "the mount pod was lost")
         await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.delete_all()
@@ -297,6 +298,9 @@ class NodeMount:
         (self.home / RECORD).unlink(missing_ok=True)
         await remove_tree(self.home)
         return True
+
+    def _is_read_only(self) -> bool:
+        return "ro" in self.record.options or in_snapshot(self.record.path)
 
     async def _report_loss(self, cause: str) -> None:
         """Log that unsynced changes may be lost, and post an event on the node, because the application pods are gone."""

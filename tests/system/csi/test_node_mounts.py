@@ -66,6 +66,7 @@ def test_an_open_file_survives_restarts_of_the_driver_and_the_mount_pod(scene: S
     scene.kill_pods()  # the unmount waits for a pod that stores the takeover records
     scene.leave()
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
+    assert "MountAbandoned" not in scene.events()
 
 
 def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene) -> None:

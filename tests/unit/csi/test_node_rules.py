@@ -125,6 +125,15 @@ async def test_a_teardown_that_may_lose_changes_posts_an_event_on_the_node(
         assert cause in message
 
 
+@pytest.mark.parametrize(("options", "path"), [(["ro"], ""), ([], "claims/.snapshots/daily")])
+async def test_a_lost_read_only_mount_posts_no_event(
+    mount: node_mount.NodeMount, cluster: FakeCluster, options: list[str], path: str
+) -> None:
+    mount.record.options, mount.record.path = options, path
+    assert await mount._tear_down()
+    cluster.warn_node.assert_not_awaited()
+
+
 async def test_a_node_mount_keeps_running_if_reporting_its_problem_fails(
     mount: node_mount.NodeMount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
