@@ -3,7 +3,7 @@
 It rebuilds the latest state, compares it with the live state key by key, and checks it and its objects as fsck does. It also
 rebuilds the earlier backups, with one replay for each base that they depend on. The data of earlier backups is checked as
 part of the state, where their snapshots refer to it. The data of a backup without a snapshot, which exists only after the state
-has gone back in time, is not checked.
+has gone back in time, is not checked. The report counts these backups.
 
 A scheduled rehearsal has limited time for earlier backups, and warns if it skips some. It skips none unless the last rehearsal
 has passed. So an unusable backup that was found once fails every later rehearsal, until it is deleted or works.
@@ -39,6 +39,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import inventory
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
+from keelfs.metaserver.backup.volume_backups import plan_of, snapshot_of
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects import policies
@@ -60,6 +61,8 @@ class RehearsalReport:
     """The result of a rehearsal.
 
     - `wall_ns` is the wall-clock time of the last change.
+    - `unchecked_backups` counts the earlier backups whose data was not checked, because they have no snapshot. They are normal
+      after a restore, so they are not among the `warnings`, which would mark the cluster as unhealthy until they expire.
     - `is_damaged` is set if the latest state cannot be rebuilt.
     - `errors` describe what a restore would lack.
     - `warnings` describe what was not checked, or may do harm later.
@@ -73,6 +76,7 @@ class RehearsalReport:
     inodes: int = 0
     objects: int = 0
     earlier_backups: int = 0
+    unchecked_backups: int = 0
     is_compared: bool = False
     is_damaged: bool = False
     errors: list[str] = field(default_factory=list)
@@ -102,6 +106,7 @@ def _rehearse_once(
     if live is not None:
         live.flush_backups()
     timelines = archive.timelines(group)
+    _, earlier = archive.volumes()  # listed before the replay, so that it includes the creation of their snapshots
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
         ArchiveReplay(archive, target, Path(directory), progress) as replay,
@@ -129,6 +134,8 @@ def _rehearse_once(
             report.errors = comparison.errors()
             report.is_damaged = bool(report.errors)
             _check_state(replay.store, live, progress, report)
+            with contextlib.suppress(CorruptState):  # fsck has reported it
+                report.unchecked_backups = _count_without_snapshot(archive, replay.store, group, earlier)
             if live is None and group == FIRST:
                 further = replay.further_groups()
                 report.further_groups = further.restored
@@ -210,6 +217,18 @@ def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progre
     _check_policies(store, report)
     if findings.counts:
         report.errors.append(_summary(findings))
+
+
+def _count_without_snapshot(archive: Archive, txn: ReadTxn, group: int, earlier: list[Earlier]) -> int:
+    """Count this Raft group's backups in `earlier` that are still listed, but have no snapshot in its state."""
+    latest, still_listed = archive.volumes()
+    groups = {entry.uuid: entry.group for entry in latest}  # snapshots move with their volume
+    volumes = {plan_of(volume).uuid: volume for volume in reads.volumes(txn)}
+    return sum(
+        backup.uuid not in volumes or snapshot_of(txn, volumes[backup.uuid], backup.name) is None
+        for backup in set(earlier).intersection(still_listed)
+        if groups.get(backup.uuid, backup.group) == group
+    )
 
 
 def _check_policies(txn: ReadTxn, report: RehearsalReport) -> None:

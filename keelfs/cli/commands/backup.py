@@ -241,6 +241,12 @@ def verify(
 def _show_rehearsed(rehearsal: RehearsalReport, prefix: str) -> None:
     for text in rehearsal.warnings:
         say(f"warning: {prefix}{text}")
+    if rehearsal.unchecked_backups:
+        unchecked = counted(rehearsal.unchecked_backups, "earlier backup", "earlier backups")
+        say(
+            f"warning: {prefix}the file data of {unchecked} was not checked, because the cluster has since gone back to an "
+            "older state. To check such a backup, restore it as a new volume"
+        )
     for text in rehearsal.errors:
         fail(f"{prefix}{text}")
     if not rehearsal.errors:

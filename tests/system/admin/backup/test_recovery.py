@@ -188,6 +188,7 @@ def test_listed_backups_stay_restorable_after_the_cluster_is_rolled_back(home: P
             client.flush_backups()
         names = [backup["name"] for backup in keelfs_json("backup", "list", cluster.url) if backup["name"] != "latest"]
         assert names[0] == listed
+        assert "2 earlier backups was not checked" in keelfs("backup", "verify", cluster.address).stderr
         for index, name in enumerate(names):
             copy = mount_restored_copy(cluster, name, f"copy{index}")
             expected = {"yesterday": OLD, "today": NEW} | ({"tonight": NEW + OLD} if index else {})

@@ -474,6 +474,7 @@ async def assert_backup_data_is_kept(bucket: Bucket, site: Harness, number: int)
     await flush(site)
     assert (await deletable(peer), await bucket.files_of_backups()) == ([], [{1, 2}, {1, 2, 3}])
     assert await ask(site, lambda client: client.kept_for_backups("vol")) > number + 2
+    assert (await run_rehearsal(bucket, site)).unchecked_backups == 2
     for description in bucket.archive.describe(bucket.earlier()):
         assert not await deletable(peer)
         await ask(site, lambda client, description=description: client.delete_backup(description))  # type: ignore[misc]
@@ -551,8 +552,10 @@ async def test_a_rehearsal_finds_an_unusable_earlier_backup_behind_an_intact_lat
         assert bad_backup in error
 
         monkeypatch.setattr("keelfs.admin.backup.rehearsal._EARLIER_S", 0.0)
-        [warning] = (await run_rehearsal(bucket, site, is_scheduled=True)).warnings
+        report = await run_rehearsal(bucket, site, is_scheduled=True)
+        [warning] = report.warnings
         assert "no time for 2 of the earlier backups" in warning
+        assert not report.unchecked_backups, "both have a snapshot"
         assert (await run_rehearsal(bucket, site)).errors == [error], "a manual rehearsal has no time limit"
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, error, ""))
         assert (await run_rehearsal(bucket, site, is_scheduled=True)).errors == [error], "nor has one after a failure"
