@@ -186,8 +186,14 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
             await store(log, 4, b"lost")
         await bucket.restore(tmp_path / "new", until_ns=until_ns, force=True)
         await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
-        writer.meta.connector.reconnect("the source is back")
-        await until(lambda: writer.meta.session_id not in (0, session))
+
+        def has_new_session() -> bool:
+            # A mirror that cannot follow its source tries it only briefly for each attach, so one attempt may miss it.
+            if writer.meta.connected and writer.meta.session_id == session:
+                writer.meta.connector.reconnect("the source is back")
+            return writer.meta.session_id not in (0, session)
+
+        await until(has_new_session)
         assert await refusal(log.write(8, b"more")) == errno.EIO
 
 
