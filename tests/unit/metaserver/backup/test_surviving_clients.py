@@ -25,7 +25,7 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.archived import Bucket, detach, flush
+from tests.unit.metaserver.archived import Bucket, ask, detach, flush
 
 ROOT = Caller(0, 0, 0)
 LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
@@ -151,13 +151,25 @@ async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_s
     assert kept + 1 == lost < first < second < 1 << 31
 
 
-async def test_an_open_file_whose_number_was_never_assigned_reveals_a_rollback(tmp_path: Path, bucket: Bucket) -> None:
-    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
-        client = await connect(site, clients)
-        await store(await open_file(client, b"file"), 0, b"data")
-        client.meta.events.seen_files.subscribe(lambda: [pb.SeenFile(ino=1 << 30)])
-        client.meta.connector.reconnect("a test")
-        await until(lambda: client.meta.connector.was_told_gone_back)
+@pytest.mark.full
+async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path: Path, bucket: Bucket) -> None:
+    """Its number is above the inode counter, which is therefore no evidence of another rollback."""
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            await (await site.peer()).create(b"gone")
+            client = await connect(site, clients)
+            await open_file(client, b"gone")
+        await until(lambda: not client.meta.connected)
+        async with bucket.served(tmp_path / "new", listen=site.listen):
+            await until(lambda: client.meta.connected)
+            session = client.meta.session_id
+        await until(lambda: not client.meta.connected)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await until(lambda: client.meta.connected)
+        assert client.meta.session_id == session
 
 
 @pytest.mark.full
@@ -174,8 +186,14 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
             await store(log, 4, b"lost")
         await bucket.restore(tmp_path / "new", until_ns=until_ns, force=True)
         await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
-        writer.meta.connector.reconnect("the source is back")
-        await until(lambda: writer.meta.session_id not in (0, session))
+
+        def has_new_session() -> bool:
+            # A mirror that cannot follow its source tries it only briefly for each attach, so one attempt may miss it.
+            if writer.meta.connected and writer.meta.session_id == session:
+                writer.meta.connector.reconnect("the source is back")
+            return writer.meta.session_id not in (0, session)
+
+        await until(has_new_session)
         assert await refusal(log.write(8, b"more")) == errno.EIO
 
 
