@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
+import struct
 from typing import Final
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
@@ -20,3 +22,13 @@ def call(function: str, *arguments: int | bytes | ctypes.Array[ctypes.c_char] | 
     if result < 0:
         raise OSError(code := ctypes.get_errno(), os.strerror(code))
     return result
+
+
+def preadv2(fd: int, into: bytearray | memoryview, offset: int, flags: int) -> int:
+    """Read into one buffer with preadv2(2), and return the number of bytes. Raises OSError."""
+    if not hasattr(_LIBC, "preadv2"):
+        raise OSError(errno.EOPNOTSUPP, "this C library has no preadv2")
+    if not into:
+        return 0
+    first_byte = ctypes.c_char.from_buffer(into)
+    return call("preadv2", fd, struct.pack("PN", ctypes.addressof(first_byte), len(into)), 1, offset, flags)

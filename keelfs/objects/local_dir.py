@@ -26,6 +26,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
+from keelfs.base import libc
 from keelfs.base.directory_syncs import DirectorySyncs, make_directory
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectMissing, ObjectStoreError, ObjectStoreFull, probe
 
@@ -35,6 +36,7 @@ _TEMP_PREFIX: Final = ".tmp-"
 _KEY: Final = re.compile(r"(?:(?!\.{1,2}(?:/|$))[A-Za-z0-9._=+@-]+/)*(?!\.{1,2}$)[A-Za-z0-9._=+@-]+", re.ASCII)
 _KNOWN_DIRS_MAX: Final = 4096
 _IOV_MAX: Final = 1024
+_RWF_NOWAIT: Final = 8
 
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _DENIED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ELOOP, errno.ENOTDIR})
@@ -287,8 +289,8 @@ class LocalDir:
 
 def pread_nowait(fd: int, into: bytearray | memoryview, offset: int) -> int:
     """Read what the page cache holds. Raises OSError if the read must be repeated in a thread."""
-    if not hasattr(os, "RWF_NOWAIT"):  # conda builds Python for an old C library
-        raise OSError(errno.EOPNOTSUPP, "this build of Python has no preadv2")
+    if not hasattr(os, "RWF_NOWAIT"):  # conda-forge builds Python, which our packages bundle, for an old C library
+        return libc.preadv2(fd, into, offset, _RWF_NOWAIT)
     return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
 
 

@@ -124,10 +124,14 @@ async def test_a_block_that_came_in_pieces_is_not_fetched_again_whole(disk: Disk
 
 
 @every_codec
+@pytest.mark.parametrize("is_conda", [False, True])
 async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_verified(
-    disk: Disk, codec: Codec, monkeypatch: pytest.MonkeyPatch
+    disk: Disk, codec: Codec, is_conda: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "RWF_NOWAIT", 0)  # some file systems refuse it
+    monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)  # some file systems refuse it
+    monkeypatch.setattr("keelfs.objects.local_dir._RWF_NOWAIT", 0)
+    if is_conda:
+        monkeypatch.delattr(os, "RWF_NOWAIT")
     await disk.write(CONTENT[:BLOCK], codec)
     assert await disk.fetches(0, BLOCK)
     path = StoreDataPath(disk.store, disk.service, disk.settings, cache=disk.cache)
