@@ -18,6 +18,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - run: chmod o+x ~ # tests run the checkout as other users
       - name: Run lint and the short test suite, and build the documentation
         run: sudo env "PATH=$PATH" .ci/run # mounts and network namespaces need root
 

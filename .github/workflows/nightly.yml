@@ -26,6 +26,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - run: chmod o+x ~ # tests run the checkout as other users
       - run: sudo env "PATH=$PATH" make ${{ matrix.goal }}
       - if: failure() # a seed repeats the steps, but not their timing
         run: sudo tar --create --gzip --ignore-failed-read --file=logs.tar.gz /var/tmp/keel-system-* jepsen/results
@@ -48,4 +49,5 @@ jobs:
           fetch-depth: 0 # the upgrade test runs the last release
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
+      - run: chmod o+x ~ # tests run the checkout as other users
       - run: sudo env "PATH=$PATH" KEELFS_TEST_NO_SKIPS=1 make test-full PART=${{ matrix.part }}
