@@ -97,7 +97,7 @@ def fusermount(fact: facts.UserMounts) -> Verdicts:
     elif fact.fusermount:
         yield warning(f"{fact.fusermount} is not setuid, so only root can mount", f"as root: chmod u+s {fact.fusermount}")
     else:
-        yield warning("fusermount3 is missing, so only root can mount", "as root: apt-get install fuse3")
+        yield warning("fusermount3 is missing, so only root can mount", "install the package fuse3")
 
 
 def allow_other(fact: facts.UserMounts) -> Verdicts:
