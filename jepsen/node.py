@@ -22,6 +22,7 @@ from typing import Any, Final
 from unittest import mock
 
 from jepsen.programs import END_S, Program, ProgramError, is_stopped
+from keelfs.base.pidfd import pidfd_open
 from keelfs.core.cluster.catalog import FIRST
 
 SERVER: Final = "server"
@@ -77,7 +78,7 @@ class Node(Program):
     def _signal(self, pids: Sequence[int], number: signal.Signals) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                self._dying += [os.pidfd_open(pid)] if number is signal.SIGKILL else []
+                self._dying += [pidfd_open(pid)] if number is signal.SIGKILL else []
                 os.kill(pid, number)
 
     def _await_dying(self) -> None:

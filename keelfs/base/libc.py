@@ -9,6 +9,7 @@ import struct
 from typing import Final
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC: Final = 1
 
 
 def call(function: str, *arguments: int | bytes | ctypes.Array[ctypes.c_char] | None) -> int:
@@ -32,3 +33,8 @@ def preadv2(fd: int, into: bytearray | memoryview, offset: int, flags: int) -> i
         return 0
     first_byte = ctypes.c_char.from_buffer(into)
     return call("preadv2", fd, struct.pack("PN", ctypes.addressof(first_byte), len(into)), 1, offset, flags)
+
+
+def memfd_create(name: str) -> int:
+    """Do what os.memfd_create does, which conda-forge's Python lacks. Raises OSError."""
+    return call("memfd_create", name.encode(), _MFD_CLOEXEC)

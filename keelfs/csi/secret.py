@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import os
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +16,7 @@ from cryptography import x509
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.libc import memfd_create
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.core.access.grant import Grant, Mode, Role
@@ -148,7 +148,7 @@ class Secret:
         with contextlib.ExitStack() as stack:
             paths = []
             for name, text in zip(_TLS_KEYS, (self.ca, self.cert, self.key), strict=True):
-                file = stack.enter_context(open(os.memfd_create(name), "wb", buffering=0))
+                file = stack.enter_context(open(memfd_create(name), "wb", buffering=0))
                 file.write(text.encode())
                 paths.append(Path(f"/proc/self/fd/{file.fileno()}"))
             files = ClientTlsFiles(*paths)

@@ -39,6 +39,7 @@ from tests.kit.real.namespaces import HAS_ID_MAPS, contained, running_pod
 from tests.kit.real.spills import spill
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, become, refusal_to
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 from tests.pairs import lifecycle
 from tests.pairs.place import Check, Place
@@ -112,7 +113,7 @@ def packs(place: Place) -> Check:
         (folder / name).write_bytes(data)
     with (folder / "5").open("rb") as source, place.file.open("r+b") as target:
         os.fsync(source.fileno())
-        assert os.copy_file_range(source.fileno(), target.fileno(), 5000, 100, 0) == 5000
+        assert copy_file_range(source.fileno(), target.fileno(), 5000, 100, 0) == 5000
     place.changed(0, contents["5"][100:5100])
     for name, size in (("0", 0), ("2", 0), ("3", 10)):  # truncate, because the trash would keep removed files
         os.truncate(folder / name, size)
@@ -557,7 +558,7 @@ def mounted_snapshot(place: Place) -> Check:
 def shared_range(place: Place) -> Check:
     """Share a range of `file` with copy_file_range. A later write to `file` must not change the copy."""
     with place.file.open("rb") as source, (place.here / "shared").open("wb") as target:
-        copied = os.copy_file_range(source.fileno(), target.fileno(), 15_000, 4096, 0)
+        copied = copy_file_range(source.fileno(), target.fileno(), 15_000, 4096, 0)
     contents = bytes(place.contents[4096 : 4096 + copied])
     place.write(5000, b"no longer shared")
 
@@ -575,8 +576,8 @@ def in_place(place: Place) -> Check:
         place.file.open("r+b") as file,
         (place.here / "foreign").open("wb") as whole,
     ):
-        assert os.copy_file_range(source.fileno(), file.fileno(), 3000, 700_001, 12_500) == 3000
-        assert os.copy_file_range(source.fileno(), whole.fileno(), len(contents), 0, 0) == len(contents)
+        assert copy_file_range(source.fileno(), file.fileno(), 3000, 700_001, 12_500) == 3000
+        assert copy_file_range(source.fileno(), whole.fileno(), len(contents), 0, 0) == len(contents)
     place.changed(12_500, contents[700_001:703_001])
 
     def check(place: Place) -> None:

@@ -8,7 +8,6 @@ request fails.
 from __future__ import annotations
 
 import datetime
-import os
 import ssl
 from typing import Final
 
@@ -18,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keelfs.base.errors import ClientError
+from keelfs.base.libc import memfd_create
 from keelfs.csi.api import SECRET, Api, ResourceKind
 from keelfs.csi.secret import encoded, values
 
@@ -67,7 +67,7 @@ class WebhookCertificate:
 
 def _load(context: ssl.SSLContext, pem: str) -> None:
     """Load a certificate and its key from memory, so that the key never reaches a disk."""
-    with open(os.memfd_create("tls"), "wb", buffering=0) as file:
+    with open(memfd_create("tls"), "wb", buffering=0) as file:
         file.write(pem.encode())
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from keelfs.base.log import configure_logs
+from keelfs.base.pidfd import pidfd_open
 from keelfs.csi.api import ApiError
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.daemon import running
@@ -36,7 +37,7 @@ _TIMES: Final = Times(stage_s=120, unstage_s=120, report_s=1, usage_s=60, settin
 
 def is_running(pid: int) -> bool:
     try:
-        with open(os.pidfd_open(pid), "rb") as process:
+        with open(pidfd_open(pid), "rb") as process:
             return not select.select([process], [], [], 0)[0]
     except OSError:
         return False

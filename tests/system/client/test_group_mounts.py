@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.real.cluster import Cluster, Process
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 BLOCK = 512 << 10
@@ -118,7 +119,7 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
                 file.write(DATA[offset : offset + 10_000])
                 os.fsync(file.fileno())
         with open(writer / "large", "rb") as source, open(writer / "clone", "wb") as target:
-            assert os.copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
+            assert copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
         cluster.unmount("writer")
         assert copied_bytes() >= len(files["pieces"])
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")

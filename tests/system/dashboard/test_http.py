@@ -14,6 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from keelfs.base.pidfd import pidfd_open
 from keelfs.config import own_certificates
 from keelfs.dashboard.pages import PAGES
 from keelfs.protos import admin_pb2, admin_pb2_grpc
@@ -309,7 +310,7 @@ def test_an_insecure_dashboard_needs_no_login_and_exits_with_its_server(home):
         assert visitor.get("/", Host="evil.example").status == 421
         assert visitor.get(f"/backup?volume={VOLUME}").status == 403
         [child] = children(plain.server.pid)
-        pidfd = os.pidfd_open(child)
+        pidfd = pidfd_open(child)
         plain.server.kill()
         assert select.select([pidfd], [], [], DEADLINE_S)[0]
         os.close(pidfd)

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from tests.kit.syscalls import copy_file_range
+
 _FS_IOC_SETFLAGS: Final = 0x40086602
 _FS_NODUMP_FL: Final = 0x40
 _SIZE: Final = 1 << 20
@@ -85,7 +87,7 @@ def calls(folder: Path) -> dict[str, Callable[[], object]]:
         "listdir": lambda: os.listdir(folder),
         "statvfs": lambda: os.statvfs(folder),
         "allocate": lambda: _allocate(file),
-        "copy_range": lambda: os.copy_file_range(file, file, 1000, 0, 5001),
+        "copy_range": lambda: copy_file_range(file, file, 1000, 0, 5001),
         "seek": lambda: os.lseek(file, 0, os.SEEK_HOLE),
         "setflags": lambda: fcntl.ioctl(file, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NODUMP_FL)),
         "flock": lambda: fcntl.flock(file, fcntl.LOCK_EX),

@@ -38,6 +38,7 @@ from tests.kit import acl_text
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.grpc_os import GrpcOs
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 USER = 65534
@@ -97,7 +98,7 @@ LINUX_CALLS: dict[str, Callable[[bytes], Any]] = {
 
 
 def copy_within(fd: int) -> object:
-    return os.copy_file_range(fd, fd, 50, 0, 200), os.pread(fd, 300, 0)
+    return copy_file_range(fd, fd, 50, 0, 200), os.pread(fd, 300, 0)
 
 
 def lock_twice(path: bytes) -> object:

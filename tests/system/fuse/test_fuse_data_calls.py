@@ -26,6 +26,7 @@ from tests.kit.real.file_calls import (
     fallocate,
     name_file,
 )
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 PAGE = 4096
@@ -125,7 +126,7 @@ def test_fallocate_works_up_to_the_maximum_file_size(here: Path, size: int) -> N
     os.fsync(fd)
     assert os.pread(fd, 6, middle - 1) == b"\0here\0"
     assert os.lseek(fd, 0, os.SEEK_DATA) == middle
-    assert os.copy_file_range(fd, fd, 4, middle, 0) == 4
+    assert copy_file_range(fd, fd, 4, middle, 0) == 4
     fallocate(fd, ZERO_RANGE, PAGE, size - PAGE)
     assert os.pread(fd, 6, 0) == b"here\0\0"
     fallocate(fd, PUNCH_HOLE | KEEP_SIZE, 0, size - PAGE)
@@ -153,7 +154,7 @@ def test_copy_file_range_uploads_no_objects(cluster: Cluster, here: Path) -> Non
     os.pwrite(source, data, 0)
     os.fsync(source)
     before = cluster.objects("*_*_*")
-    assert os.copy_file_range(source, target, size, 0, 1000) == size
+    assert copy_file_range(source, target, size, 0, 1000) == size
     os.fsync(target)
     assert not cluster.objects("*_*_*") - before
     assert os.pread(target, size, 1000) == data
@@ -190,8 +191,8 @@ def test_copy_file_range_behaves_as_on_ext4(here: Path, home: Path, offset: int,
     def run(folder: Path) -> object:
         source, target = create_file(folder, "a", 4), create_file(folder, "b", 2)
         os.pwrite(source, b"not stored yet", 20)
-        count = outcome(lambda: os.copy_file_range(source, target, length, offset, offset2))
-        overlapping = outcome(lambda: os.copy_file_range(source, source, PAGE, 0, 100))
+        count = outcome(lambda: copy_file_range(source, target, length, offset, offset2))
+        overlapping = outcome(lambda: copy_file_range(source, source, PAGE, 0, 100))
         os.close(source)
         os.close(target)
         return count, overlapping, (folder / "a").read_bytes(), (folder / "b").read_bytes()
@@ -283,7 +284,7 @@ def test_punched_holes_and_copied_ranges_become_visible_on_another_mount(cluster
     assert os.pread(other, 1, PAGE) == b"B"
     fallocate(fd, PUNCH_HOLE | KEEP_SIZE, PAGE, PAGE)
     wait_for(lambda: os.pread(other, 1, PAGE) == b"\0", "the hole is seen")
-    assert os.copy_file_range(fd, fd, PAGE, 0, PAGE) == PAGE
+    assert copy_file_range(fd, fd, PAGE, 0, PAGE) == PAGE
     wait_for(lambda: os.pread(other, 1, PAGE) == b"A", "the copy is seen")
     os.close(fd)
     os.close(other)

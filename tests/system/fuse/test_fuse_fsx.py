@@ -20,6 +20,7 @@ import pytest
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 pytestmark = [pytest.mark.full, pytest.mark.budget(full_s=6)]
@@ -142,7 +143,7 @@ class Fsx:
         self.note("copy", offset, length, "to", target)
         # Only this call relies on the kernel's cached size, which reflects another mount's change a moment later.
         wait_for(lambda: os.fstat(fd).st_size == self.base + len(self.model), "the kernel knows the size")
-        assert os.copy_file_range(fd, fd, length, self.base + offset, self.base + target) == length
+        assert copy_file_range(fd, fd, length, self.base + offset, self.base + target) == length
         self.put(target, bytes(self.model[offset : offset + length]))
 
     def map_write(self, fd: int) -> None:

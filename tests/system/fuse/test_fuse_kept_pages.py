@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.base.libc import memfd_create
 from tests.kit.real.cluster import VOLUME, Cluster, reach_through
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.waiting import DEADLINE_S, wait_for
@@ -24,7 +25,7 @@ OLD, NEW = b"o" * 4096, b"n" * 4096
 
 def contents(mappings: list[mmap.mmap]) -> list[bytes]:
     """Read mappings within a system call. A page fault in Python would hold the interpreter lock, which the proxy needs."""
-    with open(os.memfd_create("pages"), "r+b") as copy:
+    with open(memfd_create("pages"), "r+b") as copy:
         os.pwritev(copy.fileno(), mappings, 0)
         return [copy.read(len(mapping)) for mapping in mappings]
 

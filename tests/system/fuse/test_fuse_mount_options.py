@@ -15,6 +15,7 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import User, refusal_to
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -192,7 +193,7 @@ def test_reads_from_the_page_cache_update_atime_immediately(here: Path, mounted:
 
 def copy_range(source: Path, target: Path) -> None:
     with source.open("rb") as reader, target.open("wb") as writer:
-        assert os.copy_file_range(reader.fileno(), writer.fileno(), 100)
+        assert copy_file_range(reader.fileno(), writer.fileno(), 100)
 
 
 def test_an_open_without_a_read_or_with_o_noatime_does_not_update_atime(

@@ -21,6 +21,7 @@ import keelfs
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import fallocate, name_file
 from tests.kit.real.users import BOB, as_user
+from tests.kit.syscalls import copy_file_range
 
 pytestmark = pytest.mark.full
 
@@ -119,7 +120,7 @@ def write_mapped(fd: int, data: bytes) -> None:
 
 def copy_within(fd: int, data: bytes) -> None:
     """Copy the file's first page to its end."""
-    os.copy_file_range(fd, fd, 4096, 0, len(data))
+    copy_file_range(fd, fd, 4096, 0, len(data))
 
 
 def allocate(mode: int) -> Callable[[int, bytes], None]:

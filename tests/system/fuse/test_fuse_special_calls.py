@@ -20,6 +20,7 @@ import pytest
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.kernel_caches import forget_inodes
 from tests.kit.real.users import User, as_user
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.full
@@ -294,8 +295,8 @@ NUMERIC_CALLS: dict[str, Callable[[int, int], object]] = {
     "truncate": os.ftruncate,
     "allocate-at": lambda fd, n: os.posix_fallocate(fd, n, 4096),
     "allocate-long": lambda fd, n: os.posix_fallocate(fd, 0, n),
-    "copy-from": lambda fd, n: os.copy_file_range(fd, fd, 1, n, 4096),
-    "copy-to": lambda fd, n: os.copy_file_range(fd, fd, 1, 0, n),
+    "copy-from": lambda fd, n: copy_file_range(fd, fd, 1, n, 4096),
+    "copy-to": lambda fd, n: copy_file_range(fd, fd, 1, 0, n),
     "lock-at": lambda fd, n: fcntl.fcntl(fd, fcntl.F_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, n, 1, 0)),
     "lock-long": lambda fd, n: fcntl.fcntl(fd, fcntl.F_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 1, n, 0)),
     "owner": lambda fd, n: os.fchown(fd, n & 0xFFFFFFFE, n & 0xFFFFFFFE),

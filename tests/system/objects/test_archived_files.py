@@ -24,6 +24,7 @@ from tests.kit.real.gateways import Gateway, Keys, login, refused
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3, place
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -99,7 +100,7 @@ def test_copying_an_archived_file_fails_like_reading_it(site: Cluster) -> None:
         in subprocess.run(["cp", site.mountpoint / "old/cold", copy], capture_output=True, text=True, check=False).stderr
     )
     with (site.mountpoint / "old/cold").open() as source, copy.open("w") as target, pytest.raises(OSError, match="No medium"):
-        os.copy_file_range(source.fileno(), target.fileno(), len(DATA))
+        copy_file_range(source.fileno(), target.fileno(), len(DATA))
     assert not copy.stat().st_size
     copy.unlink()
 
@@ -113,7 +114,7 @@ def test_copy_file_range_probes_only_one_segment_even_for_a_trashed_file(home: P
         (removed,) = (cluster.mount("mnt") / ".trash").glob("*/0/*-file")
         s3.seen.clear()
         with removed.open() as source, (cluster.mountpoint / "copy").open("w") as target:
-            assert os.copy_file_range(source.fileno(), target.fileno(), 1 << 30) == 2 * len(DATA)
+            assert copy_file_range(source.fileno(), target.fileno(), 1 << 30) == 2 * len(DATA)
         ranges = [fields["range"].removeprefix("bytes=").split("-") for _, key, _, fields in s3.seen if "/chunks/" in key]
         assert len(ranges) == 2  # a segment, and its block's checksums
         assert all(int(last) - int(first) < 64 << 10 for first, last in ranges)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 
 from keelfs.core.lock.locks import HELD_MAX
 from keelfs.core.model import DEPTH_MAX, EXTENTS_MAX, XATTRS_MAX
+from tests.kit.syscalls import copy_file_range
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
@@ -104,7 +105,7 @@ def tiny_extents(attack: Attack) -> None:
             lambda number: os.pwrite(fd, b"x", (number // per_chunk << 26) + number % per_chunk * 2), min_calls=per_chunk
         )
         attack.repeat(lambda _: os.fsync(fd), 1)
-        attack.repeat(lambda _: (os.copy_file_range(fd, copy, 1 << 30, 0, 0), os.ftruncate(copy, 0)))
+        attack.repeat(lambda _: (copy_file_range(fd, copy, 1 << 30, 0, 0), os.ftruncate(copy, 0)))
 
 
 def many_chunks(attack: Attack) -> None:

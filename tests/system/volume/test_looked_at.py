@@ -21,6 +21,7 @@ import pytest
 from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 from tests.system.volume import slow_steps
 
@@ -144,9 +145,7 @@ class Tree:
         data = self.contents[source]
         if source == path or not data:
             return [path]
-        count = os.copy_file_range(
-            self.open(self.here(source), os.O_RDONLY), self.open(self.here(path), os.O_WRONLY), len(data)
-        )
+        count = copy_file_range(self.open(self.here(source), os.O_RDONLY), self.open(self.here(path), os.O_WRONLY), len(data))
         return self.put(path, 0, data[:count])
 
     def unlink(self) -> list[str]:

@@ -25,6 +25,7 @@ from keelfs.fuseclient.kernel.mount import read_ahead_kib
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from tests.kit.real.kernel_caches import forget_inodes
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 from tests.system.fuseclient.kernel.live_mount import LiveMount
 
@@ -167,7 +168,7 @@ def test_less_common_system_calls_reach_the_file_system(mnt: LiveMount) -> None:
     assert ("fsync", False) in mnt.toy.calls
     assert ("fsync", True) in mnt.toy.calls
     other = os.open(mnt.path / "copy", os.O_CREAT | os.O_WRONLY)
-    assert os.copy_file_range(fd, other, 5, 0) == 5
+    assert copy_file_range(fd, other, 5, 0) == 5
     assert ("copy_range", 0, 0, 5) in mnt.toy.calls
     os.close(other)
     assert (mnt.path / "copy").read_bytes() == b"12345"

@@ -25,6 +25,7 @@ from tests.kit.real.backed import MIB, SIZE, contents, copies_of, is_backed, ope
 from tests.kit.real.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
 from tests.kit.real.held_mounts import Mortal, mounted
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, get_flags, set_flags
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import DEADLINE_S, wait_for, waits_for_fuse
 from tests.system.fuseclient.passthrough.conftest import Model
 
@@ -62,7 +63,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
     "inline": with_descriptor(os.O_RDWR, lambda fd: os.pwrite(fd, b"small", 9)),
     "append": with_descriptor(os.O_WRONLY | os.O_APPEND, lambda fd: os.write(fd, NEW[:70_000])),
     "punch": with_descriptor(os.O_WRONLY, lambda fd: fallocate(fd, PUNCH_HOLE | KEEP_SIZE, 1000, MIB)),
-    "copy": with_descriptor(os.O_RDWR, lambda fd: os.copy_file_range(fd, fd, MIB, 4 * MIB, 50)),
+    "copy": with_descriptor(os.O_RDWR, lambda fd: copy_file_range(fd, fd, MIB, 4 * MIB, 50)),
     "shorten": lambda path: os.truncate(path, 2 * MIB + 1),
     "lengthen": lambda path: os.truncate(path, 3 * MIB),
     "sparse": with_descriptor(os.O_WRONLY, lambda fd: os.pwrite(fd, b"far", 9 * MIB)),

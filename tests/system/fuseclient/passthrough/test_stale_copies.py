@@ -15,6 +15,7 @@ from tests.kit.real.backed import MIB, SIZE, contents, is_backed, open_backed
 from tests.kit.real.cluster import VOLUME, Cluster, reach_through
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.stores.object_servers import Bucket
+from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full  # each waits until the mount or the leader gives up
@@ -89,7 +90,7 @@ def test_passthrough_sees_truncations_and_opens_no_stale_copy_during_a_store_out
             os.truncate(there / "model", 2 * MIB)
             assert contents(reader) == old[: 2 * MIB]
             with (there / "patch").open("rb") as patch, (there / "model").open("r+b") as model:
-                assert os.copy_file_range(patch.fileno(), model.fileno(), MIB) == MIB  # the writer needs no store for this
+                assert copy_file_range(patch.fileno(), model.fileno(), MIB) == MIB  # the writer needs no store for this
             opening = thread.submit((top / "model").read_bytes)
             assert contents(reader) == old[: 2 * MIB]
         finally:

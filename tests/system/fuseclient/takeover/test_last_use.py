@@ -12,6 +12,7 @@ import pytest
 import keelfs
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, attach, mounted
+from tests.kit.syscalls import copy_file_range
 
 pytestmark = pytest.mark.full
 
@@ -41,7 +42,7 @@ def test_reads_by_a_noatime_mount_and_by_the_api_reach_the_use_map(cluster: Clus
         (top / "link").readlink()
         mount.crash()
         with (top / "source").open("rb") as source, (top / "copy").open("wb") as copy:
-            os.copy_file_range(source.fileno(), copy.fileno(), 10_000)
+            copy_file_range(source.fileno(), copy.fileno(), 10_000)
         (top / "leased").mkdir()
         (top / "leased/new").write_bytes(b"new")
         (top / "leased/new").read_bytes()

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tests.kit import acl_text
+from tests.kit import acl_text, syscalls
 from tests.kit.real import bursts
 from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, OpenFile, Place, area_of
@@ -125,7 +125,9 @@ def copy_range(step: Step) -> None:
     def copy_file_range(source: Path, start: int, target: Path, offset: int, size: int) -> int:
         copied = 0
         with opened(source, os.O_RDONLY) as old, opened(target, os.O_WRONLY | os.O_CREAT) as new:
-            while copied < size and (count := os.copy_file_range(old, new, size - copied, start + copied, offset + copied)):
+            while copied < size and (
+                count := syscalls.copy_file_range(old, new, size - copied, start + copied, offset + copied)
+            ):
                 copied += count
         return copied
 
