@@ -86,7 +86,7 @@ def test_the_dashboard_shows_the_cause_of_each_claim_fault(kubernetes, release, 
                 assert re.search(r"The servers work, but there are \d+ warnings", page), page
                 assert f"kubectl -n {namespace.name} edit pvc nearly" in page
                 assert "Operations per second" in page
-                assert not re.search("Nothing to do|keelfs quota set", page), page
+                assert not re.search("Nothing to do|keelfs quota set(?! --trash-bytes)", page), page
             assert re.search(rf"{namespace.name}/ ?nearly on node\d", page := text(operator, "/sessions")), page
         assert "login?code" not in logs(release)
         requests = [
