@@ -352,9 +352,27 @@ def at_path(txn: ReadTxn, root: int, path: bytes) -> Inode:
     """Like `resolve`, from a volume's root. Raises AtJunction for a path that leads into another volume."""
     inode = load(txn, root)
     names = [name for name in path.split(b"/") if name]
-    for depth, name in enumerate(names, 1):
-        inode = require_same_volume(txn, lookup(txn, inode.ino, name), names, depth)
+    for depth in range(1, len(names) + 1):
+        inode = require_same_volume(txn, lookup_in_path(txn, inode.ino, names, depth), names, depth)
     return inode
+
+
+def lookup_in_path(txn: ReadTxn, parent: int, names: list[bytes], depth: int) -> Inode:
+    """Look up the last of a path's first `depth` names in `parent`. Errors name the path instead of an inode number."""
+    try:
+        return lookup(txn, parent, names[depth - 1])
+    except FsError as error:
+        if error.errno == errno.ENOENT:
+            raise FsError(error.errno, f"{_quoted_path(names[:depth])} does not exist in the volume") from error
+        if error.errno == errno.ENOTDIR:
+            raise FsError(error.errno, f"{_quoted_path(names[: depth - 1])} is not a directory") from error
+        raise
+
+
+def _quoted_path(names: list[bytes]) -> str:
+    """Quote a path for an error. A long one loses its beginning, because gRPC limits the size of errors."""
+    path = b"/" + b"/".join(names)
+    return repr((path if len(path) <= NAME_MAX else b"..." + path[-NAME_MAX:]).decode(errors="replace"))
 
 
 def require_same_volume(txn: ReadTxn, inode: Inode, names: list[bytes], depth: int) -> Inode:

@@ -797,7 +797,8 @@ class AdminClient(FileCalls, AccessCalls):
 
     def _no_server_error(self, node: str) -> ClientError:
         advice = (
-            "If it has stopped, start it again with 'keelfs server --data DIR', where DIR is its existing data directory. "
+            "If it has stopped, start it again with 'systemctl start keelfs-meta@NAME', "
+            "or by hand with 'keelfs server --data DIR', where DIR is its existing data directory. "
             "Otherwise name the right address with --admin. You also need that if the nodes of another user's mount have moved."
             if self.group == 1
             else f"Start that node. If it is running, its log says why Raft group {self.group} is not."

@@ -88,10 +88,10 @@ class GrantScope:
         names = components(path)
         skipped = len(components(self.grant.path))
         reads.require_same_volume(self.txn, inode, names, skipped)
-        for depth, name in enumerate(names[skipped:], skipped + 1):
+        for depth in range(skipped + 1, len(names) + 1):
             if inode.is_dir and not self.subtree.may_enter(inode.ino):
                 raise Denied("the grant's users may not search a directory of this path; check its mode and owner")
-            inode = reads.require_same_volume(self.txn, reads.lookup(self.txn, inode.ino, name), names, depth)
+            inode = reads.require_same_volume(self.txn, reads.lookup_in_path(self.txn, inode.ino, names, depth), names, depth)
         return inode
 
     def _below(self, path: bytes) -> list[bytes]:

@@ -50,7 +50,8 @@ async def remove_tree(
         raise AdminError(errno.EBUSY, "root", "this is the root of a volume; `keelfs volume destroy` removes the volume")
     cred = remover(request, call)
     parent = reads.at_path(txn, volume.root, parent_path)
-    inode = reads.lookup(txn, parent.ino, name)
+    names = request.path.strip(b"/").split(b"/")
+    inode = reads.lookup_in_path(txn, parent.ino, names, len(names))
     if request.ino and request.ino != inode.ino:
         raise FsError(errno.ESTALE, "the path now resolves to another file or directory")
     account = quotas.of_directory(txn, inode.ino) if inode.is_dir else None

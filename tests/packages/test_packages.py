@@ -131,6 +131,7 @@ def test_rpm_installs_upgrades_and_removes_the_rpm(hosts: Hosts) -> None:
 @pytest.mark.examples(page="docs/guides/three-nodes.md")
 @pytest.mark.examples(page="docs/guides/mount-at-boot.md")
 @pytest.mark.examples(page="docs/guides/add-users.md")
+@pytest.mark.examples(page="docs/guides/quotas.md")
 @pytest.mark.examples(page="docs/guides/two-sites.md")
 def test_a_cluster_set_up_by_the_guides_survives_reboots_and_package_removal(hosts: Hosts) -> None:
     for host in (*_NODES, "desk"):
@@ -141,6 +142,7 @@ def test_a_cluster_set_up_by_the_guides_survives_reboots_and_package_removal(hos
     hosts.follow("docs/guides/three-nodes.md")
     hosts.follow("docs/guides/mount-at-boot.md")
     hosts.follow("docs/guides/add-users.md")
+    hosts.follow("docs/guides/quotas.md")
     hosts.follow("docs/guides/two-sites.md")
     hosts.run("desk", "test -s /usr/share/doc/keelfs/docs/operations/recover.md")
     assert hosts.run("n1", "ps -o user= $(systemctl show -P MainPID keelfs-meta@n1)") == "keelfs\n"

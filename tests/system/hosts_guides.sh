@@ -41,7 +41,7 @@ systemctl() {
     daemon-reload) ;;
     "start /"*) quietly mount "$unit" ;;
     "start keelfs-meta@"* | "enable "*"--now keelfs-meta@"*) quietly keelfs server -d --data "/var/lib/keelfs/${unit#*@}" ;;
-    "stop keelfs-meta@"*) quietly keelfs down "/var/lib/keelfs/${unit#*@}" ;;
+    "stop keelfs-meta@"* | "disable "*"--now keelfs-meta@"*) quietly keelfs down "/var/lib/keelfs/${unit#*@}" ;;
     *) echo "hosts_guides.sh has no stand-in for: systemctl $*" >&2; return 1 ;;
   esac
 }

@@ -135,6 +135,8 @@ def test_the_first_guides_work_one_after_another(tmp_path: Path, monkeypatch: py
         machine(tmp_path, zygote().run_script, f"{source}\n{_PREPARE}"),
         {**_PLACEHOLDERS, "/root": "/home/alice", "/mnt/team": "/home/alice/team"},
     )
+    [real_key] = (tmp_path / "home/alice/.config/keelfs/recovery").iterdir()  # the practice keys are elsewhere
+    assert real_key.read_text() == (tmp_path / "home/alice/recovery.key").read_text()
 
 
 def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = "") -> None:

@@ -249,9 +249,10 @@ def _reconnect_advice(view: ClusterView) -> str:
     return f"run `keelfs cluster reconnect {nodes}`"
 
 
-def _start_advice(names: str) -> str:
+def _start_advice(names: str, instance: str = "NAME") -> str:
+    start = f"`systemctl start keelfs-meta@{instance}` (by hand: `keelfs server --data DIR`)"
     check = "check the machine, its disk and the network"
-    return f"start {names} with `keelfs server --data DIR`, or {check}. Replace a node whose disk is lost"
+    return f"start {names} with {start}, or {check}. Replace a node whose disk is lost"
 
 
 # --- nodes ---
@@ -286,7 +287,7 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
             advice = f"the cluster seems unaffected so far. Check {name}, and the network from here to that port"
             yield Problem(ProblemKind.NODE_UNSEEN, name, text, advice, Level.UNKNOWN)
         else:
-            yield Problem(ProblemKind.NODE_SILENT, name, text, _start_advice(name))
+            yield Problem(ProblemKind.NODE_SILENT, name, text, _start_advice(name, instance=name))
         return
     yield from _disk_findings(name, evidence)
     if node.node_id and node.node_id != node.incarnation:

@@ -170,7 +170,12 @@ async def _connect(source: ClonePath, target: ClonePath) -> CommandSession:
 async def _find(client: CommandSession, cred: pb.Cred, path: ClonePath, names: tuple[bytes, ...]) -> int:
     ino = path.ino or client.root
     for depth, name in enumerate(names, 1):
-        response = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
+        try:
+            response = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
+        except FsError as error:
+            if error.errno == errno.ENOENT:
+                error.detail = f"{os.fsdecode(name)!r} does not exist"
+            raise
         attr = Attr(response.attr)
         ino = attr.ino
         if attr.inode_flags & JUNCTION and is_live(ino):

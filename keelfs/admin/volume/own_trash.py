@@ -113,7 +113,12 @@ class SessionTrash:
         ino = self._client.root
         prefix = self._top + b"/" * bool(self._top)
         for name in filter(None, path[len(self._top) :].split(b"/")):
-            ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
+            try:
+                ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
+            except FsError as error:
+                if error.errno == errno.ENOENT:
+                    error.detail = f"{os.fsdecode(prefix + name)!r} does not exist"
+                raise
             prefix += name + b"/"
             self._paths[ino] = prefix
         return ino

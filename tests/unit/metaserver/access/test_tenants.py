@@ -152,3 +152,16 @@ async def test_a_call_waiting_for_a_leaseholder_fails_when_its_grant_is_revoked(
     await w.site.revoke("bob")
     assert isinstance(await call, Failure)
     assert not (await w.peer.create(b"file", ino_of(await w.peer.lookup(b"sub", w.inos[b"own"])))).errno
+
+
+async def test_errors_name_the_part_of_the_requested_path_that_is_wrong(w):
+    errors = {
+        b"own/missing": "ENOENT: '/own/missing' does not exist in the volume",
+        b"own/\xff\n/below": "ENOENT: '/own/\ufffd\\n' does not exist in the volume",
+        b"own/" + b"x" * 255: f"ENOENT: '...{'x' * 255}' does not exist in the volume",
+        b"own/link/below": "ENOTDIR: '/own/link' is not a directory",
+    }
+    for caller in (w.admin, w.bob):
+        for path, text in errors.items():
+            assert (await caller("Admin.SetQuota", account={"volume": "vol", "raw_path": path}, inodes=1)).text == text
+            assert (await caller("Admin.RemoveTree", volume="vol", path=path)).text == text
