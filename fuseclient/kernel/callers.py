@@ -30,7 +30,7 @@ _FTRUNCATE, _WRITES = {
     "x86_64": ("77", ("1", "20", "18", "296", "328", "209")),
     "aarch64": ("46", ("64", "66", "68", "70", "287", "2")),
 }.get(os.uname().machine, (None, ()))
-_POLLS_MAX: Final = 10  # how often to poll a thread that has sent its request but is not asleep yet
+_POLLS_MIN: Final = 10  # how often to poll a thread that has sent its request but is not asleep yet
 _POLL_S: Final = 0.001
 _SLEEP_TIMEOUT_S: Final = 1.0
 #: A thread that waits for a truncation sleeps as soon as it gets a CPU. But after an aborted connection, it may never sleep.
@@ -156,26 +156,27 @@ async def wants_truncation(pid: int) -> bool | None:
     In case of doubt, returns False for a thread that is being killed. The signal can make its write fail inside the kernel,
     and no program would see the result of its ftruncate(2).
     """
-    until_s = time.monotonic() + _TRUNCATION_TIMEOUT_S
-    while time.monotonic() < until_s:
-        number = (await _sleeping_syscall(pid)).partition(" ")[0]
-        if number == _FTRUNCATE:
-            return True
-        if number in _WRITES or is_dying(pid):
-            return False
-        if not number:
-            break
-        if number != "running":  # io_uring, for example
-            functions = re.findall(r"\] (\w+)", await _stack_of(pid))
-            if "fuse_direct_IO" in functions:
-                return False
-            return True if "fuse_setattr" in functions else None
-    return None
+    number = (await _sleeping_syscall(pid, _TRUNCATION_TIMEOUT_S)).partition(" ")[0]
+    if number == _FTRUNCATE:
+        return True
+    if number in _WRITES or is_dying(pid):
+        return False
+    if number in ("", "running"):
+        return None
+    functions = re.findall(r"\] (\w+)", await _stack_of(pid))  # for io_uring, for example
+    if "fuse_direct_IO" in functions:
+        return False
+    return True if "fuse_setattr" in functions else None
 
 
-async def _sleeping_syscall(pid: int) -> str:
-    """Read /proc/PID/syscall once the thread sleeps. Returns "running" if it does not sleep soon, and "" on failure."""
-    for _ in range(_POLLS_MAX):
+async def _sleeping_syscall(pid: int, timeout_s: float = 0.0) -> str:
+    """Read /proc/PID/syscall once the thread sleeps. Returns "running" if it does not sleep in time, and "" on failure.
+
+    After _POLLS_MIN polls, the wait ends as soon as `timeout_s` has passed or the thread is being killed.
+    """
+    polls, until_s = 0, time.monotonic() + timeout_s
+    while polls < _POLLS_MIN or (time.monotonic() < until_s and not is_dying(pid)):
+        polls += 1
         try:
             syscall = _syscall_of(pid)
         except OSError:

@@ -34,6 +34,12 @@ async def test_the_wait_ends_for_a_caller_that_never_sleeps(syscall: Mock, monke
     assert await callers.wants_truncation(PID) is None
 
 
+async def test_the_wait_ends_early_for_a_caller_that_is_killed(syscall: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callers, "is_dying", lambda pid: syscall.call_count >= 50)
+    assert await callers.wants_truncation(PID) is False
+    assert syscall.call_count == 50
+
+
 async def test_an_untraceable_caller_may_truncate_unless_it_is_killed(syscall: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
     syscall.side_effect = PermissionError
     await Truncations().check(INO, FH, PID)
