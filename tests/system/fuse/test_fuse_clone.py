@@ -100,7 +100,9 @@ def test_clone_accepts_urls_and_refuses_invalid_sources_and_targets(cluster: Clu
     assert "exists" in refusal(here / "src", here / "f")[1]
     assert "inside its source" in refusal(here / "src", here / "src/x")[1]
     assert os.strerror(errno.ENOENT) in refusal(here / "none", here / "x")[1]
-    assert refusal(f"{cluster.url}/none", here / "x")[0] == 1
+    code, message = refusal(f"{cluster.url}/none/f", here / "x")
+    assert code == 1
+    assert "'none' does not exist" in message
     assert refusal(here / "src", f"keel://{cluster.address}/other/x")[0] == 1
     assert refusal("/etc", here / "x")[0] == ExitCode.USAGE
 

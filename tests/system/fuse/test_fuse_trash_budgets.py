@@ -111,7 +111,10 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
     listed = json.loads(keelfs("trash", "list", top, "--json", env=env).stdout)
     assert {entry["path"] for entry in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
-    keelfs("trash", "restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
+    options = ("--token-file", team.token) if name == "token" else ()
+    refusal = keelfs("trash", "restore", team.url, "a/b", "--to", f"{team.url}/a/none/deeper", *options, env=env, check=False)
+    assert f"'{name}/a/none' does not exist" in refusal.stderr
+    keelfs("trash", "restore", f"{team.url}/a/b", ".", *options, env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 
 
