@@ -65,7 +65,7 @@ class BackupAdmin(AdminPortService):
         reply.groups_behind.extend(await catalog.unconfirmed())
         if previous is not None and previous.store and previous != settings:
             reason = (
-                f"its backups go to {settings.store}, as {settings.archive}"
+                f"its backups were redirected to {settings.store}, as {settings.archive}"
                 if settings.store
                 else "its backups were turned off"
             )

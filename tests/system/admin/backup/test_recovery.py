@@ -225,7 +225,7 @@ def test_an_unavailable_backup_store_blocks_no_writes_and_loses_no_data(home: Pa
         keelfs("backup", "verify", cluster.address)
 
         refused = keelfs("backup", "restore", cluster.store, "--data", home / "new", check=False)
-        assert (refused.returncode, f"its backups go to file://{store}" in refused.stderr) == (1, True)
+        assert (refused.returncode, f"its backups were redirected to file://{store}" in refused.stderr) == (1, True)
 
 
 @pytest.mark.full

@@ -146,7 +146,7 @@ async def test_switching_backups_to_an_incomplete_copy_of_the_archive_uploads_a_
         shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*"))
         copy, before = Bucket(tmp_path / "copy"), bucket.archive.bases()
         await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
-        assert copy.store.url in bucket.archive.ending()
+        assert f"were redirected to {copy.store.url}" in bucket.archive.ending()
         assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
         await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
         await copy.assert_restorable(site)
