@@ -78,6 +78,7 @@ CHECK_S: Final = 60.0
 #: The exceptions that a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
+_NOT_MOVED: Final = "a switchover has not moved them to this site yet; `keelfs mirror switchover` does that"
 _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 
@@ -334,7 +335,8 @@ class Archiver:
                 if not isinstance(error, ObjectStoreFull):
                     self.stalled = None
                 if str(error) != self._log_error:
-                    _log.error("the metadata cannot be backed up; retrying", why=str(error))
+                    log = _log.warning if str(error) == _NOT_MOVED else _log.error  # every switchover passes through this state
+                    log("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
                 self._news.notify_all()
                 await self._news.until(lambda: not self._log_error, INTERVAL_S)
@@ -345,9 +347,8 @@ class Archiver:
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         if mirror.intended_backup_store(self._txn) and succession.switchover(self._txn) is not None:
-            # The settings still name the other site's archive, which must stay restorable there. This state refers to the
-            # stores of this site, so it must not be uploaded to that archive.
-            raise MetaserverError("a switchover has not moved them to this site yet; `keelfs mirror switchover` does that")
+            # The settings still name the other site's archive, which must stay restorable without this site's stores.
+            raise MetaserverError(_NOT_MOVED)
         timeline = await self._open(settings, changelog)
         await self._register_writer(timeline)
         checked_s = self._clock()
