@@ -66,6 +66,7 @@ def test_the_systemd_unit_reads_the_credentials_file_named_in_the_health_advice(
 def test_the_environment_file_can_add_options(name: str) -> None:
     (command,) = settings(name)["ExecStart"]
     assert command.endswith(" $OPTIONS")  # ${OPTIONS} would be one argument, even if it is empty
+    assert "OPTIONS=" in settings(name)["Environment"], "systemd logs a warning about an unset variable"
 
 
 def test_the_mount_unit_has_no_private_mount_namespace() -> None:
