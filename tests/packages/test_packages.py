@@ -102,6 +102,16 @@ def test_lintian_finds_no_error() -> None:
     subprocess.run(["lintian", "--fail-on=error", package(".deb")], check=True)
 
 
+@pytest.mark.parametrize("suffix", [".deb", ".rpm"])
+def test_only_root_can_change_the_packaged_files(suffix: str) -> None:
+    rpm_format = "[%{FILEMODES:perms} %{FILEUSERNAME}/%{FILEGROUPNAME} %{FILENAMES}\n]"
+    command = ["dpkg-deb", "--contents"] if suffix == ".deb" else ["rpm", "--queryformat", rpm_format, "-qp"]
+    lines = subprocess.check_output([*command, package(suffix)], text=True).splitlines()
+    assert lines
+    # The mode of a symbolic link has no effect.
+    assert [line for line in lines if not re.match(r"(l.{9}|.{5}-..-.) root/root ", line)] == []
+
+
 @_ON_BOTH_DEBIANS
 def test_the_deb_needs_no_python_and_trusts_the_hosts_certificate_authorities(hosts: Hosts) -> None:
     hosts.run("desk", f'{_INSTALL}; fails command -v python3; ./{_CHECK.name}; test -z "$(dpkg --verify keelfs)"')
