@@ -7,6 +7,7 @@ import errno
 import itertools
 import json
 import shutil
+import sys
 import threading
 import time
 from contextlib import ExitStack, closing
@@ -41,6 +42,7 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.logs import capture_logs
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.raft_groups import groups
@@ -496,6 +498,20 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
     async with bucket.served(tmp_path / "survivor", **node) as site:
         await until(lambda: site.server.leader_state)
         await assert_backup_data_is_kept(bucket, site, number)
+
+
+@pytest.mark.full
+async def test_a_scheduled_rehearsal_logs_how_many_backups_it_could_not_check(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "source") as site:
+        create_mirror_data(site, tmp_path / "mirror")
+        await make_later_changes(bucket, site)
+    command = (sys.executable, "-m", "keelfs", "backup", "verify", "--scheduled")
+    async with bucket.served(tmp_path / "mirror", rehearsal_command=command) as site:
+        await promote(site, force=True)
+        await bucket.assert_restorable(site)
+        with capture_logs() as records:
+            assert await site.server.leader_state.rehearsals._rehearse() == ""
+    assert [record["unchecked_backups"] for record in records if "unchecked_backups" in record] == [2]
 
 
 @pytest.mark.full
