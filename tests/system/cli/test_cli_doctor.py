@@ -365,8 +365,9 @@ def test_doctor_reports_dropped_large_packets_and_a_small_mtu(home):
     with Lab(["n1"]) as lab, NetworkCluster(home, lab, ["n1"]) as cluster:
         cluster.start()
         run_options = {"env": cluster.env, "network": cluster.client_network}
-        run(*lab.prefix("n1"), "iptables", "-w", "-A", "INPUT", "-m", "length", "--length", "1400:", "-j", "DROP")
-        wait_for_problem(cluster.url, "mtu", "MTU of 1500 is probably too large", **run_options)
+        for lengths in ("1400:", "200:"):  # the second rule drops the TLS handshake of every version of OpenSSL
+            run(*lab.prefix("n1"), "iptables", "-w", "-A", "INPUT", "-m", "length", "--length", lengths, "-j", "DROP")
+            wait_for_problem(cluster.url, "mtu", "MTU of 1500 is probably too large", **run_options)
         lab.heal()
         run("ip", "-n", lab.namespace(CLIENT), "link", "set", "eth0", "mtu", 1000)
         assert "MTU is only 1000" in doctor(cluster.url, **run_options).text_of("mtu", "warning")

@@ -6,6 +6,7 @@ import fcntl
 import socket
 import ssl
 import struct
+import sys
 import termios
 import time
 from dataclasses import replace
@@ -104,13 +105,18 @@ def _test_connection(address: str, ca: Path | None, limit_s: float) -> _Connecti
     with _connect(address, limit_s) as plain:
         if ca is None:
             return _ConnectionTest(_send_large(plain, host, limit_s), None)
-        try:
-            secure = ClientTlsFiles(ca).context().current().wrap_socket(plain)
-        except TimeoutError:
-            return facts.Unknown("it accepts connections, but completes no TLS handshake; the server may hang")
-        except ssl.SSLError as error:
-            return facts.Unknown(f"TLS fails: {getattr(error, 'verify_message', '') or error.reason}")
-        with secure:
+        with ClientTlsFiles(ca).context().current().wrap_socket(plain, do_handshake_on_connect=False) as secure:
+            try:
+                secure.do_handshake()
+            except TimeoutError:
+                # Since OpenSSL 3.5, the first message has a post-quantum key, and already fills a packet.
+                if lost_bytes := _unacknowledged_bytes(secure):
+                    return _ConnectionTest(facts.RouteFacts(host, _tcp_info(secure)[0], lost_bytes, arrived=False), None)
+                return facts.Unknown(
+                    "it accepts connections, but completes no TLS handshake; the server may hang, or its MTU may be too large"
+                )
+            except ssl.SSLError as error:
+                return facts.Unknown(f"TLS fails: {getattr(error, 'verify_message', '') or error.reason}")
             peer_certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
             return _ConnectionTest(_send_large(secure, host, limit_s), credentials.certificate([peer_certificate], ca))
 
@@ -121,7 +127,7 @@ def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.R
     arrived = False
     try:
         connection.sendall(MAGIC + framed(bytes(_LARGE_BYTES))[:-1])
-        while not (arrived := not _unacknowledged(connection)) and time.monotonic() < deadline_s:
+        while not (arrived := not _unacknowledged_bytes(connection)) and time.monotonic() < deadline_s:
             connection.getpeername()  # raises after a reset
             time.sleep(_POLL_S)
     except TimeoutError:
@@ -131,5 +137,5 @@ def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.R
     return facts.RouteFacts(host, _tcp_info(connection)[0], _LARGE_BYTES, arrived)
 
 
-def _unacknowledged(connection: socket.socket) -> bool:
-    return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
+def _unacknowledged_bytes(connection: socket.socket) -> int:
+    return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
