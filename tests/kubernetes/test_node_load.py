@@ -55,7 +55,10 @@ def test_a_node_with_a_hundred_pods_sends_few_api_requests(release: Release, nam
     for number in range(PODS):
         namespace.pod(f"p{number}", f"data{number % CLAIMS}", node=_NODE, **spec)
     wait_for(lambda: all(map(is_ready, namespace.list("pod"))), "all pods", 3600, every_s=3)
-    assert audit.since_last(f"{PODS} pods start with {CLAIMS} claims")["create pods"] == CLAIMS
+    requests = audit.since_last(f"{PODS} pods start with {CLAIMS} claims")
+    # On a busy machine, a mount pod can fail to attach in time, and the driver then replaces it.
+    assert requests["create pods"] - requests["delete pods"] == CLAIMS
+    assert requests.total() < PODS
 
     let_pass(IDLE_S, "idle pods cause no requests")
     assert not audit.since_last(f"they run for {IDLE_S} s")
