@@ -22,9 +22,10 @@ from urllib.parse import parse_qsl, quote, urlsplit
 import pytest
 
 from keelfs.objects.stores import make_store
+from keelfs.tls.certificates import make_all
 from tests.kit.real import debian
 from tests.kit.real.programs import CACHE
-from tests.kit.stores.fake_store import Call, FakeStore, certificates, google_key
+from tests.kit.stores.fake_store import Call, FakeStore, google_key
 from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
 
 MARKS: Final = (pytest.mark.clouds, pytest.mark.full)
@@ -62,7 +63,9 @@ class Emulators(ExitStack):
         install()
         self._servers = self.enter_context(Processes(folder))
         self._folder = folder
-        authority, self._certificate = certificates(folder)
+        # Since Python 3.13, Google's library refuses the minimal certificates of fake_store.py.
+        authority, self._certificate = make_all(folder, ["store"], ["127.0.0.1"])
+        self._certificate.write_text(self._certificate.read_text() + (folder / "store.key").read_text())
         self._front = _XmlFront(self._certificate, lambda: self._gcs)
         self.enter_context(self._front.running())
         (folder / "google.json").write_text(google_key(self._front.endpoint))
