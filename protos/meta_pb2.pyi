@@ -291,6 +291,8 @@ class Attach(_message.Message):
     DELEGATION_FIELD_NUMBER: _builtins.int
     LOGGED_SEQS_FIELD_NUMBER: _builtins.int
     SEEN_FILES_FIELD_NUMBER: _builtins.int
+    LAST_LEADERSHIP_FIELD_NUMBER: _builtins.int
+    WAS_PROXIED_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol, which is 1."""
     volume: _builtins.str
@@ -335,6 +337,10 @@ class Attach(_message.Message):
     """Counts that process's searches for a node. One search may attach at several nodes."""
     cluster: _builtins.str
     """The cluster ID from an earlier Attached, if the address may have been reused. Another cluster then refuses."""
+    last_leadership: _builtins.str
+    """Attached.leadership of the client's last stream. A later leader checks that it began with the session and these versions."""
+    was_proxied: _builtins.bool
+    """Attached.proxied of that stream, which may then have shown the versions of later leaders too."""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes that a resumed session has open."""
@@ -385,10 +391,12 @@ class Attach(_message.Message):
         delegation: Global___Delegation | None = ...,
         logged_seqs: _abc.Iterable[_builtins.int] | None = ...,
         seen_files: _abc.Iterable[Global___SeenFile] | None = ...,
+        last_leadership: _builtins.str = ...,
+        was_proxied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "last_leadership", b"last_leadership", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes", "was_proxied", b"was_proxied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -518,6 +526,7 @@ class Attached(_message.Message):
     PORT_SHIFT_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
+    LEADERSHIP_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The server's version of this protocol."""
     session: _builtins.int
@@ -564,6 +573,8 @@ class Attached(_message.Message):
     """The approximate number of the leader's sessions. A new leader needs time to resume them all."""
     proxied: _builtins.bool
     """This stream passes through a proxy."""
+    leadership: _builtins.str
+    """An opaque ID of the leadership that has accepted this attach. Empty at a mirror."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The client addresses (host:port) of all nodes, including this one."""
@@ -595,10 +606,11 @@ class Attached(_message.Message):
         port_shift: _builtins.int = ...,
         sessions: _builtins.int = ...,
         proxied: _builtins.bool = ...,
+        leadership: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leadership", b"leadership", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.serving.lost_changes import Baseline
 from keelfs.metaserver.serving.queries import Authority
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.serving.requests import WITH_LEASE, WITHOUT_LEASE, Requests
@@ -36,13 +37,20 @@ class LeaderRole:
     """Implements ServingRole."""
 
     def __init__(
-        self, tables: LeaderTables, writes: Writes, admission: Admission, barrier: Barrier, requests: Requests
+        self,
+        tables: LeaderTables,
+        writes: Writes,
+        admission: Admission,
+        barrier: Barrier,
+        requests: Requests,
+        baseline: Baseline,
     ) -> None:
         self.barrier: Final = barrier
         self._tables = tables
         self._writes = writes
         self._admission = admission
         self._requests = requests
+        self._baseline = baseline
         self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases)
 
     @property
@@ -60,10 +68,14 @@ class LeaderRole:
     def abandon(self, forwarded: Forwarded | None) -> None: ...
     def reattached(self, session: int) -> None: ...
 
+    def began_behind(self, attach: meta_pb2.Attach) -> bool:
+        return self._baseline.is_behind(attach)
+
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
         # Reads of a snapshot cannot rely on the mount's lease, because a proxy renews that lease without asking the leader.
         stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
+        stream.frame.attached.leadership = self._baseline.leadership
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 

@@ -344,6 +344,9 @@ class Attachments:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
         if (existing := self._sessions.with_secret(attach.secret)) is not None:
             existing.require_current(attach)  # before `resume`, which would let a stale attach keep the session alive
+        began_behind = self._role.began_behind(attach)
+        if began_behind and not self._knows_secret(attach):
+            raise AttachRefused(_GONE_BACK)  # close nothing, because another client may have the session's number by now
         session = self._sessions.resume(*proof)
         root = footprint.find(self._txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):
@@ -353,7 +356,7 @@ class Attachments:
         if previous_permit is not None and previous_permit.subtree.top != permit.subtree.top:
             session.changed_subtree = True
         guard = self._permits.guard(permit, session.id)
-        if lost_changes.has_gone_back(self._txn, attach, guard):
+        if began_behind or lost_changes.has_gone_back(self._txn, attach, guard):
             # The state has lost changes that this client has seen, so close the session. Otherwise the client would write on
             # top of lost data, and rely on locks that the state does not have. `fenced` prevents a resume even if the log has
             # no space for the close.

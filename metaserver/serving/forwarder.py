@@ -37,6 +37,9 @@ class Forwarder:
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         return await self._forwarding.open(attach, permit, connected)
 
+    def began_behind(self, attach: meta_pb2.Attach) -> bool:
+        return False  # a proxy or a mirror may lag
+
     def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         self._forwarding.on_local_session(session, attach)
 

@@ -38,6 +38,9 @@ class ServingRole(Protocol):
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         """Open the mount's session at the leader or the source (see Forwarding). Returns None if the session is to be local."""
 
+    def began_behind(self, attach: meta_pb2.Attach) -> bool:
+        """Whether this node began to lead with an older state than the resuming client had seen (lost_changes.py)."""
+
     def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened. Raises AttachRefused."""
 

@@ -60,6 +60,7 @@ class LayeredStore:
     """Implements the core's WriteTxn on a node. `get` is bound directly to the cache, and `put` and `delete` to the hot layer.
 
     `index_applied` is the last entry whose effects are in the map, and `digest` the chain digest at that index (chain.py).
+    No entry after `index_written` has written anything.
     `writes` has the writes since the last `mark_applied`, in the format of chain.py. That list is reused, so do not keep it.
     """
 
@@ -73,7 +74,7 @@ class LayeredStore:
         self._recent.__missing__ = self._read
         self._hot = Overlay(self._recent)
         self._frozen: Overlay | None = None
-        self.index_applied = self._index_frozen = disk.index
+        self.index_applied = self.index_written = self._index_frozen = disk.index
         self.digest = self._digest_frozen = disk.digest
         #: Called at the end of each entry with its written keys and values, which it must not keep.
         self.on_written: Callable[[Sequence[bytes]], None] | None = None
@@ -170,7 +171,7 @@ class LayeredStore:
         if self.on_written is not None:
             self.on_written(hot.trace)
         hot.settle()
-        self.index_applied = index
+        self.index_applied = self.index_written = index
 
     def take_back(self) -> list[bytes]:
         """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Invalidates open scans."""
@@ -212,7 +213,7 @@ class LayeredStore:
         self._disk.adopt(incoming)
         self._hot.detach()
         self._frozen = None
-        self.index_applied = self._index_frozen = self._disk.index
+        self.index_applied = self.index_written = self._index_frozen = self._disk.index
         self.digest = self._digest_frozen = self._disk.digest
 
     def freeze(self) -> None:

@@ -15,8 +15,9 @@ import pytest
 from keelfs.base.exit_codes import ExitCode
 from tests.kit.outcomes import errno_of
 from tests.kit.real.backed import SIZE, open_backed, require_kernel
-from tests.kit.real.cluster import Cluster
-from tests.kit.real.held_mounts import Held, mounted
+from tests.kit.real.cluster import Cluster, frozen
+from tests.kit.real.held_mounts import Held, children, mounted
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -113,3 +114,28 @@ def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, 
     assert stored(mount) == b"oono"
     mount.crash()  # the next worker must know of the loss too
     mount.exit_code = ExitCode.PARTIAL
+
+
+def test_a_writer_gets_eio_after_a_start_from_a_disk_that_is_older_than_its_mount(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        (cluster.mount("first") / "log").touch()
+        cluster.unmount("first")
+        cluster.server.stop()
+        clone_disk(cluster.data(), home / "copy")
+        cluster.server.start()
+        with mounted(mount := Held(cluster, "held")):
+            fd = os.open(mount.path / "log", os.O_WRONLY | os.O_SYNC)
+            os.write(fd, b"lost")
+            with frozen(children(mount.holder)[0]):
+                cluster.kill(*cluster.nodes)
+                shutil.rmtree(cluster.data())
+                (home / "copy").rename(cluster.data())
+                cluster.server.start()
+                with open(cluster.mount("other") / "log", "wb") as log:
+                    for _ in range(20):  # the file's version overtakes the lost one
+                        os.pwrite(log.fileno(), b"n", 0)
+                        os.fsync(log)
+            wait_for(lambda: not errno_of((mount.path / "new").touch), "the new session")
+            assert [errno_of(os.write, fd, b"more"), errno_of(os.close, fd)] == [errno.EIO] * 2
+            assert (mount.path / "log").read_bytes() == b"n"

@@ -53,6 +53,7 @@ class OpenFile:
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     # the inode at the server
     stale: bool = False  # another client changed the file: fetch its attributes before using it
+    is_unconfirmed: bool = False  # not reopened since its session ended, so `version` may be from before a rollback
     has_own_watch: bool = False  # its changes are announced even without a watch on its directory
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags

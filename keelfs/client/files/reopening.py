@@ -61,7 +61,9 @@ class Reopening:
 
     def _newest_files(self) -> list[pb.SeenFile]:
         """The open files with the highest versions, except for versions that this mount has made under a lease."""
-        versions = ((file.version, file.ino) for file in self._files.values() if not file.version % (1 << VERSION_SHIFT))
+        # A lost file that stays open must not make every later restart look like another rollback.
+        files = (file for file in self._files.values() if not file.is_unconfirmed)
+        versions = ((file.version, file.ino) for file in files if not file.version % (1 << VERSION_SHIFT))
         return [pb.SeenFile(ino=ino, version=version) for version, ino in heapq.nlargest(EVIDENCE_MAX, versions)]
 
     def session_ended(self, *, wakes: bool) -> None:
@@ -76,6 +78,7 @@ class Reopening:
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
+            file.is_unconfirmed |= not wakes
             # Keep the file in the table even if the program closes it meanwhile. `_reopening` drops this reference.
             file.opens += 1
             is_written = file.dirty and file.data.written_ns
@@ -230,6 +233,7 @@ class Reopening:
                 self._check_writers(file, -1)
             raise
         file.holds += 1
+        file.is_unconfirmed &= Attr(response.attr).version < file.version  # then `_show` replaces the version
         self._check_writers(file, Attr(response.attr).version)
         return self._cache.learn(response.attr, tick)
 
@@ -237,6 +241,7 @@ class Reopening:
         """Switch the file to the volume's version, unless the journal is still setting the file aside."""
         if file not in self._suspended:
             await self._start_over(file, attr)
+            file.is_unconfirmed = False
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         """Discard the file's written data, also in the kernel, and continue from these attributes."""

@@ -244,6 +244,16 @@ async def test_a_tenant_cannot_resume_another_identitys_session_with_its_secret(
 
 
 @pytest.mark.full
+async def test_a_tenant_cannot_end_another_session_by_claiming_a_rollback(scene: Scene) -> None:
+    victim = scene.admin.attached
+    claim = {"last_leadership": victim.leadership + "0", "session": victim.session}
+    for secret, reason in ((b"guess", "gone-back"), (victim.secret, "no-session")):
+        async with scene.eve(secret=secret, **claim) as eve:
+            assert (await eve.ended()).reason == reason
+    assert not (await scene.admin.create(b"still attached")).errno
+
+
+@pytest.mark.full
 async def test_a_tenant_cannot_probe_the_version_of_an_outside_file(scene: Scene) -> None:
     hidden, own = ([pb.SeenFile(ino=tree.file, version=1 << 63)] for tree in (scene.other, scene.own))
     async with scene.eve() as first, scene.eve(seen_files=hidden, **first.resume_fields) as second:

@@ -11,6 +11,7 @@ import os
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -97,6 +98,18 @@ async def test_after_a_rollback_writers_get_eio_and_leave_no_zero_filled_gaps(
             await store(untouched, 4, b"new")
 
 
+def delay_return(client: Client) -> asyncio.Event:
+    """Keep the client from reconnecting until the returned event is set."""
+    may_return, search = asyncio.Event(), client.meta.dialer.search
+
+    async def delayed_search(**options: Any) -> Any:
+        await may_return.wait()
+        return await search(**options)
+
+    client.meta.dialer.search = delayed_search
+    return may_return
+
+
 async def end_session(site: Harness, client: Client) -> None:
     """Close the session for good, as after the expiry of a token, and wait for the next one."""
     sessions = site.server.leader_state.sessions
@@ -133,6 +146,42 @@ async def test_writes_fail_after_a_rollback_to_a_disk_that_lacks_the_session(tmp
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("loss", ["session", "data", "file", "file whose number is reused"])
+async def test_changes_after_a_start_from_an_old_disk_do_not_hide_a_loss(tmp_path: Path, bucket: Bucket, loss: str) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
+            peer = await site.peer()
+            if not loss.startswith("file"):
+                ino = ino_of(await peer.create(b"file"))
+            client = None if loss == "session" else await connect(site, clients)
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            client = client or await connect(site, clients)
+            if loss.startswith("file"):
+                ino = ino_of(await peer.create(b"file"))  # the only lost entry
+            elif loss == "data":
+                async with AsyncExitStack() as writers:
+                    await store(await open_file(await connect(site, writers), b"file"), 0, b"lost")
+            # This client makes no change, so it has no lost result that would give the rollback away.
+            file = FileHandle(client.files, ino, (await client.files.io.open(ino, os.O_RDWR, ROOT)).fh)
+            may_return = delay_return(client)
+        await until(lambda: not client.meta.connected)
+        site = await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        other = await connect(site, clients)
+        other_session = other.meta.session_id
+        if loss != "file":
+            other_file = await open_file(other, b"file")
+            assert other_file.ino == ino
+            for _ in range(10):
+                await store(other_file, 0, b"new")
+        may_return.set()
+        await until(lambda: client.meta.connected)
+        assert await refusal(file.write(4, b"more")) == errno.EIO
+        assert site.server.leader_state.sessions.get(other_session) is not None
+
+
+@pytest.mark.full
 async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_skips_none(
     tmp_path: Path, bucket: Bucket
 ) -> None:
@@ -153,7 +202,7 @@ async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_s
 
 @pytest.mark.full
 async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path: Path, bucket: Bucket) -> None:
-    """Its number is above the inode counter, which is therefore no evidence of another rollback."""
+    """Its number and its version are ahead of the state, but are no evidence of another rollback."""
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:
             await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
@@ -161,7 +210,9 @@ async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path:
                 clone_disk(tmp_path / "old", tmp_path / "new")
             await (await site.peer()).create(b"gone")
             client = await connect(site, clients)
-            await open_file(client, b"gone")
+            file = await open_file(client, b"gone")
+            for _ in range(20):  # more entries than the next two starts log
+                await store(file, 0, b"lost")
         await until(lambda: not client.meta.connected)
         async with bucket.served(tmp_path / "new", listen=site.listen):
             await until(lambda: client.meta.connected)

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from keelfs.client.attr import Attr
 from keelfs.client.session import cache_lease, dialer, placement, receiver, redial
 from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
@@ -382,6 +383,30 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # changes need not wait for the lease of the former proxy stream to expire
             assert session not in state_at(proxy).stream_handler._former
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_proxied", [False, True])
+async def test_a_failover_is_not_mistaken_for_a_rollback(site: Site, is_proxied: bool) -> None:
+    proxy, successor = site.followers
+    async with client(site, proxy, proxy.listen if is_proxied else "leader") as meta:
+        session, seen_files = meta.session_id, []
+        meta.events.seen_files.subscribe(lambda: seen_files)
+
+        async def see_new_file(writer: MetaClient, name: bytes) -> None:
+            name += b"%d" % is_proxied  # the cases share a volume
+            attr = Attr((await writer.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
+            seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
+
+        await see_new_file(meta, b"before")
+        await site.transfer_leadership(successor)
+        await stat_root(meta)
+        async with client(site, successor, "leader") as writer:
+            await see_new_file(writer, b"after")  # a proxy would show it on the stream that the former leader has accepted
+        former = meta.attachment
+        meta.connector.reconnect("for the test")
+        await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
+        assert meta.session_id == session
 
 
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
