@@ -393,16 +393,17 @@ async def test_a_failover_is_not_mistaken_for_a_rollback(site: Site, is_proxied:
         session, seen_files = meta.session_id, []
         meta.events.seen_files.subscribe(lambda: seen_files)
 
-        async def see_new_file(writer: MetaClient, name: bytes) -> None:
+        async def see_new_file(name: bytes) -> None:
             name += b"%d" % is_proxied  # the cases share a volume
-            attr = Attr((await writer.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
+            attr = Attr((await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
             seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
 
-        await see_new_file(meta, b"before")
+        await see_new_file(b"before")
+        first_attachment = meta.attachment
         await site.transfer_leadership(successor)
-        await stat_root(meta)
-        async with client(site, successor, "leader") as writer:
-            await see_new_file(writer, b"after")  # a proxy would show it on the stream that the former leader has accepted
+        await see_new_file(b"after")
+        if is_proxied:  # as if the mount had read that file while it waited for its turn to reattach
+            meta.attachment = first_attachment
         former = meta.attachment
         meta.connector.reconnect("for the test")
         await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
