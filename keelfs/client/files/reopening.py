@@ -223,7 +223,7 @@ class Reopening:
         self._suspended.discard(file)
 
     async def _open(self, file: OpenFile) -> Attr:
-        tick = self._attrs.tick
+        tick, old_attr = self._attrs.tick, file.attr
         try:
             response = await self._meta.read(
                 pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
@@ -233,9 +233,12 @@ class Reopening:
                 self._check_writers(file, -1)
             raise
         file.holds += 1
-        file.is_unconfirmed &= Attr(response.attr).version < file.version  # then `_show` replaces the version
-        self._check_writers(file, Attr(response.attr).version)
-        return self._cache.learn(response.attr, tick)
+        attr = Attr(response.attr)
+        file.is_unconfirmed &= attr.version < max(file.version, file.attr.version)  # then `_show` replaces both
+        self._check_writers(file, attr.version)
+        newest = self._cache.learn(response.attr, tick)
+        # If an invalidation has overtaken the answer, `learn` prefers the file's attributes, which a rollback may have undone.
+        return attr if file.is_unconfirmed and newest is old_attr else newest
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:
         """Switch the file to the volume's version, unless the journal is still setting the file aside."""

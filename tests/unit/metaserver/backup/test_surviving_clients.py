@@ -19,6 +19,7 @@ from keelfs.api.client import Client
 from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.options import config_of
+from keelfs.client.attr import size_of
 from keelfs.client.operations import FATTR_SIZE, Caller
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
@@ -263,3 +264,40 @@ async def test_a_normal_reconnect_is_not_mistaken_for_a_rollback(tmp_path: Path,
             client.meta.connector.reconnect("a test")
             await until(lambda before=before: client.meta.connector.reconnects > before and client.meta.connected)
             assert client.meta.session_id == session
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_dirty", [False, True])
+async def test_a_file_forgets_its_lost_version_even_if_an_invalidation_overtakes_its_reopening(
+    tmp_path: Path, bucket: Bucket, is_dirty: bool
+) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            client = await connect(site, clients)
+            file = await open_file(client, b"file")
+            await file.fsync()
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            for _ in range(40):  # more entries than the next two starts log
+                await store(file, 0, b"lost")
+            await open_file(client, b"file")  # unlike a commit, this updates the open file's attributes
+            if is_dirty:
+                await file.write(4, b"unsaved")
+        cache, read = client.top.cache, client.meta.read
+
+        async def overtaken_read(request: pb.Request) -> pb.Response:
+            response = await read(request)
+            if request.HasField("open"):
+                cache.attrs.drop(file.ino)  # as an invalidation does
+            return response
+
+        client.meta.read = overtaken_read
+        await until(lambda: not client.meta.connected)
+        async with bucket.served(tmp_path / "new", listen=site.listen):
+            await until(lambda: client.meta.connected and cache.files[file.ino].opens == 2, "the reopening")
+            session = client.meta.session_id
+        await until(lambda: not client.meta.connected)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await until(lambda: client.meta.connected)
+        assert client.meta.session_id == session
+        assert size_of(cache.files[file.ino].attr) == 0
