@@ -26,7 +26,7 @@ class MemoryStore:
         self._values: dict[bytes, bytes] = {}
         self._keys: list[bytes] = []
         self._writes = 0
-        self.index_applied = 0
+        self.index_applied = self.index_written = 0
         self.index_durable = 0
         self.digest = NO_DIGEST
         self._trace: list[bytes] = []
@@ -61,7 +61,7 @@ class MemoryStore:
         if self.on_written is not None:
             self.on_written(self._trace)
         self._clear_trace()
-        self.index_applied = index
+        self.index_applied = self.index_written = index
 
     @property
     def writes(self) -> Sequence[bytes]:
@@ -97,7 +97,7 @@ class MemoryStore:
         self._keys = sorted(incoming.values)
         self._clear_trace()
         self._writes += 1
-        self.index_applied = self.index_durable = incoming.index
+        self.index_applied = self.index_written = self.index_durable = incoming.index
         self.digest = incoming.digest
         incoming.adopted = True
 
