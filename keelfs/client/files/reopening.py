@@ -61,7 +61,9 @@ class Reopening:
 
     def _newest_files(self) -> list[pb.SeenFile]:
         """The open files with the highest versions, except for versions that this mount has made under a lease."""
-        versions = ((file.version, file.ino) for file in self._files.values() if not file.version % (1 << VERSION_SHIFT))
+        # A lost file that stays open must not make every later restart look like another rollback.
+        files = (file for file in self._files.values() if not file.is_unconfirmed)
+        versions = ((file.version, file.ino) for file in files if not file.version % (1 << VERSION_SHIFT))
         return [pb.SeenFile(ino=ino, version=version) for version, ino in heapq.nlargest(EVIDENCE_MAX, versions)]
 
     def session_ended(self, *, wakes: bool) -> None:
@@ -76,6 +78,7 @@ class Reopening:
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
+            file.is_unconfirmed |= not wakes
             # Keep the file in the table even if the program closes it meanwhile. `_reopening` drops this reference.
             file.opens += 1
             is_written = file.dirty and file.data.written_ns
@@ -220,7 +223,7 @@ class Reopening:
         self._suspended.discard(file)
 
     async def _open(self, file: OpenFile) -> Attr:
-        tick = self._attrs.tick
+        tick, old_attr = self._attrs.tick, file.attr
         try:
             response = await self._meta.read(
                 pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
@@ -230,13 +233,18 @@ class Reopening:
                 self._check_writers(file, -1)
             raise
         file.holds += 1
-        self._check_writers(file, Attr(response.attr).version)
-        return self._cache.learn(response.attr, tick)
+        attr = Attr(response.attr)
+        file.is_unconfirmed &= attr.version < max(file.version, file.attr.version)  # then `_show` replaces both
+        self._check_writers(file, attr.version)
+        newest = self._cache.learn(response.attr, tick)
+        # If an invalidation has overtaken the answer, `learn` prefers the file's attributes, which a rollback may have undone.
+        return attr if file.is_unconfirmed and newest is old_attr else newest
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:
         """Switch the file to the volume's version, unless the journal is still setting the file aside."""
         if file not in self._suspended:
             await self._start_over(file, attr)
+            file.is_unconfirmed = False
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         """Discard the file's written data, also in the kernel, and continue from these attributes."""
