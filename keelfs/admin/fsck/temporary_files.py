@@ -36,7 +36,7 @@ class TemporaryFiles(Workspace):
         with _as_client_error():
             if size <= self.part_keys:
                 return memoryview(mmap.mmap(-1, size + 1))[:size]
-            with tempfile.TemporaryFile() as file:
+            with tempfile.TemporaryFile(buffering=0) as file:
                 os.posix_fallocate(file.fileno(), 0, size)  # on a full disk, a write to a hole would kill the process
                 return memoryview(mmap.mmap(file.fileno(), size))
 
@@ -53,7 +53,7 @@ class _RunFile:
     """A file of length-prefixed runs. Each run is appended in one write, so several processes can append concurrently."""
 
     def __init__(self) -> None:
-        with tempfile.NamedTemporaryFile() as file:
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
             self._fd = os.open(file.name, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
         self._runs: list[memoryview] = []
