@@ -37,7 +37,11 @@ def read_process(thread: int) -> Process | None:
             os.close(fd)
     except OSError:
         return None
-    return match and Process(int(match[2]), os.fsdecode(match[1]))
+    if match is None:
+        return None
+    pid = int(match[2])
+    # Threads can have their own names, so only the main thread shows the program's.
+    return Process(pid, os.fsdecode(match[1])) if pid == thread else read_process(pid)
 
 
 class ProcessCache:

@@ -174,9 +174,14 @@ async def test_round_trip_statistics_exclude_lock_waits_and_count_a_batch_once()
     assert (sum(session.round_trips.counts), session.round_trips.sum_s) == (2, 3.0)
 
 
-def test_a_thread_id_resolves_to_its_process() -> None:
+def test_a_named_thread_resolves_to_its_process_and_program() -> None:
     processes: list[Process | None] = []
-    thread = threading.Thread(target=lambda: processes.append(read_process(threading.get_native_id())))
+
+    def resolve_self() -> None:
+        Path("/proc/thread-self/comm").write_text("loader")
+        processes.append(read_process(threading.get_native_id()))
+
+    thread = threading.Thread(target=resolve_self)
     thread.start()
     thread.join()
     assert processes == [Process(os.getpid(), Path("/proc/self/comm").read_text().strip())]
