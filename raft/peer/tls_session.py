@@ -42,6 +42,7 @@ class TlsSession:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._object = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._failure = ""
         self.established = False
         self.ended = False  # the peer has sent close_notify, so no more data will arrive
 
@@ -51,6 +52,8 @@ class TlsSession:
 
     def receive(self, data: bytes) -> bytes:
         """Decrypt received bytes. `take` may have something to send afterwards. Raises TlsFailed."""
+        if self._failure:  # OpenSSL 3.5 would wait for more data instead of failing again
+            raise TlsFailed(self._failure)
         self._incoming.write(data)
         if not self.established and not self._handshake():
             return b""
@@ -65,7 +68,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            raise TlsFailed(_reason(error)) from error
+            raise self._fail(error) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def send(self, data: bytes) -> bytes:
@@ -75,7 +78,7 @@ class TlsSession:
             while view:
                 view = view[self._object.write(view) :]
         except ssl.SSLError as error:
-            raise TlsFailed(_reason(error)) from error
+            raise self._fail(error) from error
         return self._outgoing.read()
 
     def take(self) -> bytes:
@@ -99,9 +102,13 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise TlsFailed(_reason(error)) from error
+            raise self._fail(error) from error
         self.established = True
         return True
+
+    def _fail(self, error: ssl.SSLError) -> TlsFailed:
+        self._failure = _reason(error)
+        return TlsFailed(self._failure)
 
 
 def _reason(error: ssl.SSLError) -> str:
