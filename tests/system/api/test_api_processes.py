@@ -167,6 +167,7 @@ def test_a_forked_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Vol
         vars(multiprocessing.process)["_parent_process"] = None
         volume.listdir()
         worker._bootstrap()  # type: ignore[attr-defined]  # noqa: SLF001
+        vars(sys.modules["multiprocessing.util"])["_exit_function"]()  # after Python 3.11, the fork server calls this
 
     worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
     if scenario == "connected before it began":

@@ -27,6 +27,7 @@ from tests.kit.client.kernel_calls import answer
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 from tests.kit.client.manual_threads import ManualClock
+from tests.kit.waiting import until
 
 
 class Mounted:
@@ -261,6 +262,7 @@ async def test_a_mount_returns_its_leases_to_a_new_leader_only_after_renewing_it
         assert not send_frame.called
         meta.deliver()
         await asyncio.gather(renewal, return_exceptions=True)
+        await until(lambda: send_frame.called)
         send_frame.assert_called_once_with(pb.ClientFrame(returned_all=True))
 
 
