@@ -196,7 +196,7 @@ async def test_unauthenticated_connections_evict_only_each_other(site):
         await call.ok("Health.Check")
         for _ in range(12):
             reader, writer = await asyncio.open_connection(host, int(number), ssl=tls)
-            stack.callback(writer.transport.abort)
+            stack.callback(lambda kept: kept.transport.abort(), writer)  # a collected writer would close its connection
             writer.write(PREFACE + SETTINGS + headers(b"\x83"))
             assert b"certificate, or" in await reader.readuntil(b"unauthenticated"), "Node.js would show %2C"
         assert len(port._bearers) == 1
