@@ -172,7 +172,7 @@ async def test_a_hanging_write_to_a_shared_store_is_reported(
 
     def after_move(txn: ReadTxn, number: int) -> object:
         volume = read_volume(txn, number)
-        return Mock(is_live=False) if volume.name == "vol" else volume
+        return volume._replace(away=True) if volume.name == "vol" else volume
 
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
         try:
