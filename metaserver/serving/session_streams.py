@@ -167,7 +167,7 @@ class SessionStreams:
             else:
                 if has_work:
                     lane.enqueue(partial(self._handle_in_turn, session, stream, raw, began_s), size)
-                lane.charge_intake(began_s)
+                lane.charge_intake(began_s, size)
             if detach:
                 stream.detaching = True
                 if not forwards_detach:  # a forwarded session is closed by the leader or the source

@@ -22,7 +22,8 @@ A new frame runs between `begin` and `finish`, or else goes to `enqueue`. Work t
 remainder to `interrupt`. A request that waits outside the lane is counted from `suspend` until `resume` or `release`. A change
 in the log is counted from `begin_write` until `end_write`. No other module counts requests or their memory.
 
-Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
+Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane. They wait only if their connection is
+not read, so a busy share first stops reading the connections that send much (`Lane.is_full`).
 
 A lane also tracks the size of its connection's buffers. When a share's memory exceeds MEMORY_MAX, it immediately ends some of
 its streams (`shed`).
@@ -32,7 +33,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
@@ -75,6 +76,9 @@ LANE_BYTES_MAX: Final = 40 << 20
 SHARE_BYTES_MAX: Final = 64 << 20
 #: The memory that each lane may still use while its share is above SHARE_BYTES_MAX. It does not count toward MEMORY_MAX.
 LANE_BYTES_MIN: Final = 32 << 10
+#: The time that a share may spend on receiving frames between two turns, even if each lane receives less than LANE_BYTES_MIN.
+#: It is enough for a frame from each of several thousand mounts, and well below an election timeout.
+INTAKE_MAX_S: Final = 0.2
 #: The limit on one share's waiting requests, incomplete frames and unsent answers. The allocator needs up to a third more.
 MEMORY_MAX: Final = 160 << 20
 _STUCK_S: Final = 2.0  # a lane counts as stuck after this long above LANE_BYTES_MIN
@@ -90,6 +94,7 @@ class Share:
         self.allowance = allowance
         self.debt_s = 0.0
         self.intake_s = 0.0  # spent on receiving frames since its last turn
+        self.intake_bytes: Final[Counter[Lane]] = Counter()  # the memory of those frames
         self._rounds = 0  # since its last turn
         self.writes = 0
         self.held_bytes = 0
@@ -174,6 +179,7 @@ class Share:
     def _give_turn(self) -> None:
         """Let the next tasks and lanes work, until the turn is used up."""
         self.intake_s = 0.0
+        self.intake_bytes.clear()
         for _ in range(self.allowance.tasks):
             if not self._tasks:
                 break
@@ -267,10 +273,11 @@ class Lane:
         if share.debt_s >= share.allowance.turn_s:
             share.wake()
 
-    def charge_intake(self, began_s: float) -> None:
+    def charge_intake(self, began_s: float, size: int) -> None:
         """Charge the decoding of a frame that was not handled at once."""
         spent_s = self.share.clock() - began_s
         self.share.intake_s += spent_s
+        self.share.intake_bytes[self] += size
         self.share.charge(spent_s)
         self.share.wake()
 
@@ -393,7 +400,9 @@ class Lane:
         """Whether the connection should wait before it reads another frame."""
         share = self.share
         is_over = self.held_bytes > LANE_BYTES_MIN and (self.held_bytes > LANE_BYTES_MAX or self._is_crowded)
-        return is_over or share.intake_s > share.allowance.turn_s
+        # A thousand ordinary mounts together need more than a turn. If all had to wait, their leases would expire.
+        sends_much = share.intake_s > share.allowance.turn_s and share.intake_bytes[self] > LANE_BYTES_MIN
+        return is_over or sends_much or share.intake_s > INTAKE_MAX_S
 
     async def wait_for_capacity(self) -> None:
         while self.is_full and self.stream.ending is None:
