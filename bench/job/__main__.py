@@ -1,6 +1,6 @@
 """`python -m bench.job [PART...]`: the phases of a training job, on real mounts beside JuiceFS, and on simulated ones.
 
-Needs root. Exit code 0: all that was read was correct, even if a phase exceeded its time limit. See docs/benchmarks.md.
+Needs root. Exit code 0: every phase finished in time, and all that was read was correct. See docs/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -158,6 +158,8 @@ def compare(options: argparse.Namespace) -> None:
     if options.record:
         draw(results, CHART)
         record(TABLE, f"![Line charts: the cost of a checkpoint against the number of nodes](images/{CHART.name})\n\n{text}")
+    if (late := next((result for result in results if not result.is_complete), None)) is not None:
+        raise BenchError(f"{late.system}, {late.job.mounts} mounts: {late.phase} did not finish within --limit")
 
 
 if __name__ == "__main__":

@@ -60,3 +60,12 @@ def test_the_job_benchmark_measures_every_phase(tmp_path: Path) -> None:
     assert all(process.stdout.count(f"| {phase} | 2 |") == 2 for phase in PHASES)
     assert all(f"| failover | 2 {kind} |" in process.stdout for kind in ("real", "simulated"))
     assert [path.name for path in tmp_path.iterdir()] == ["job.svg"]
+
+
+@pytest.mark.full
+@pytest.mark.needs("fuse")
+def test_the_job_benchmark_fails_if_a_phase_does_not_finish(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "bench.job", "--systems=simulated", "--mounts=2", "--limit=0", f"--home={tmp_path}"]
+    process = subprocess.run([*command, "save"], capture_output=True, text=True, check=False)
+    assert "save did not finish" in process.stderr
+    assert process.returncode == 1
