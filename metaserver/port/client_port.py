@@ -31,7 +31,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port import tunnel
-from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
+from keelfs.metaserver.port.listener import LINGER_S, Arrival, Listener, Opening, PortLimits
 from keelfs.metaserver.port.standbys import Standbys
 from keelfs.metaserver.proxy import link
 from keelfs.metaserver.proxy.downlink import Downlinks
@@ -54,6 +54,8 @@ _ATTACH_BYTES: Final = 32 << 10  # an opening may always buffer this many bytes 
 _TLS_READ_BYTES: Final = 256 << 10  # the maximum size of each of TLS's two receive buffers
 _FRAME_BYTES: Final = 40  # memory overhead of a buffered frame
 REDIRECTS_PER_S: Final = 64
+#: The longest wait in the accept queue. It leaves half of a client's shortest timeout (`Timeouts.attach_s`) for the attach.
+QUEUED_MAX_S: Final = 5.0
 #: When a node dies, its mounts all attach at once on connections that are already open. A thousand attaches would block the
 #: event loop for longer than an election timeout, so they start in batches. At this pace, half of all sessions start attaching
 #: before their clients try another node (dialer.py).
@@ -120,12 +122,17 @@ class FramedListener(Listener):
     def _close_spare(self) -> bool:
         return self.standbys.close_one()
 
-    def _should_shed(self) -> bool:
-        """Whether to drop new connections without a TLS handshake.
+    def _should_shed(self, arrival: Arrival) -> bool:
+        """Whether to drop a new connection without a TLS handshake.
+
+        A client that has waited long in the accept queue is about to time out. If the node served such clients, it would waste
+        all its handshakes, and their retries would keep the queue full even after the overload has ended.
 
         After a failover, thousands of clients contact a node that is not the leader. Dropping them saves the handshakes, and
         they try the next node even without a redirect.
         """
+        if super()._should_shed(arrival) or arrival.waited_s > QUEUED_MAX_S:
+            return True
         return (
             self._tls is not None
             and isinstance(self.node.current(), Ending)

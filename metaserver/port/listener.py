@@ -5,7 +5,7 @@ of a connection is its certificate name and, within that name, its IP address.
 
 - Openings are limited in number and memory. At a limit, the source that uses the most loses one opening.
 - When many legitimate clients connect at once, as after a failover, they wait in the kernel's accept queue instead of evicting
-  each other: see `_make_room`.
+  each other: see `_make_room`. A subclass can shed those that have waited too long: see `_should_shed`.
 - Settled connections have a separate limit. At that limit, a new connection replaces a dispensable one, such as a standby
   connection, or is closed at once. A protocol can limit each certificate name to half of the settled connections.
 - When the process has no file descriptors left, the port pauses and tries again.
@@ -37,6 +37,9 @@ LINGER_S: Final = 5.0
 #: Each iteration of the event loop accepts one connection, plus one per _OPEN_PER_ACCEPT open connections. With thousands of
 #: connections, iterations are slow, and a single accept in each would starve new clients.
 _OPEN_PER_ACCEPT: Final = 256
+_SHED_PER_ACCEPT: Final = 64  # shedding this many connections costs about as much as one TLS handshake
+_TCP_INFO: Final = struct.Struct("B43xI")  # tcpi_state and tcpi_last_data_sent (milliseconds), from linux/tcp.h
+_ESTABLISHED: Final = 1
 _ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept, usually for lack of descriptors
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER value that makes close send a TCP reset, after which clients retry
 _CROWD_PAUSE_S: Final = 0.02
@@ -54,6 +57,20 @@ class PortLimits:
     opening_s: float = 10.0  # the timeout for the TLS handshake, and then again for the first request
     opening_bytes: int = 64 << 20  # buffered for all openings together
     backlog: int = 4096  # the kernel allows no more than net.core.somaxconn
+
+
+@dataclass(frozen=True, slots=True)
+class Arrival:
+    """What happened to a connection while it was in the kernel's accept queue."""
+
+    waited_s: float
+    is_closed: bool  # the client has closed at least its sending direction
+
+    @classmethod
+    def of(cls, accepted: socket.socket) -> Arrival:
+        # Nothing has been sent yet, so Linux counts the time since the last data from the TCP handshake.
+        state, waited_ms = _TCP_INFO.unpack(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return cls(waited_ms / 1000, is_closed=state != _ESTABLISHED)
 
 
 class Listener:
@@ -169,8 +186,14 @@ class Listener:
         self._listen(listening)
 
     def _next(self, listening: socket.socket) -> socket.socket | None:
+        """Return the next connection that is not shed, or None if there is none for now."""
         try:
-            return listening.accept()[0]
+            for _ in range(_SHED_PER_ACCEPT):
+                accepted, _ = listening.accept()
+                if not self._should_shed(Arrival.of(accepted)):
+                    return accepted
+                accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+                accepted.close()
         except (BlockingIOError, ConnectionAbortedError):
             pass  # no client waits, or it has disconnected already
         except OSError as error:
@@ -179,19 +202,15 @@ class Listener:
             self._pause(listening, _ACCEPT_PAUSE_S)
         return None
 
-    def _should_shed(self) -> bool:
-        """Whether a new connection is closed at once, although the port has room for it."""
-        return False
+    def _should_shed(self, arrival: Arrival) -> bool:
+        """Whether a new connection is reset at once, although the port has room for it."""
+        return arrival.is_closed and self._tls is not None  # its handshake could not finish
 
     def _close_spare(self) -> bool:
         """Close a settled connection that its client can do without. False if there is none."""
         return False
 
     def _admit(self, accepted: socket.socket) -> None:
-        if self._should_shed():
-            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            accepted.close()
-            return
         if self._accepted - len(self._openings) >= self.limits.settled and not self._close_spare():
             self.refused["too-many-connections"] += 1
             if self._notices.due("full"):

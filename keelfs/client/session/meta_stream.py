@@ -144,14 +144,15 @@ async def _open(
     except Disconnected as ended:
         # A server closes the connection if it expects TLS, or if it rejects the client's certificate after the client has
         # finished its handshake. Depending on the timing, the client sees a clean close or a reset, so treat both alike.
-        is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
-        if ended.end is not None or (ended.cause is not None and not is_cut):
+        if ended.end is not None or not isinstance(ended.cause, ConnectionResetError | BrokenPipeError | None):
             raise classify_disconnect(ended) from None
-        if tls is None:
-            raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
         if (waited_s := lease_time() - began_s) > _REJECTED_WITHIN_S:
             reason = f"{_CLOSED} after {waited_s:.0f} s without an answer; it may be overloaded"
             raise StreamEnded(StreamEnd.LOST, reason, pending=True, reset=True) from None
+        if tls is None:
+            raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
+        if stream is None:  # during the handshake, so the node has not seen the certificate
+            raise classify_disconnect(ended) from None
         return None
     if attached.protocol != PROTOCOL or not attached.session or not attached.root:
         stream.abort()

@@ -7,15 +7,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import socket
+import ssl
 import stat
+import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from keelfs.client.session import meta_stream
 from keelfs.client.session.dialer import NotFound
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
 from keelfs.client.session.redial import LivenessAction, Pulse
@@ -32,7 +37,7 @@ from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import STARTING
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Outbox
-from keelfs.metaserver.session.turns import SHARED, Lane, Share
+from keelfs.metaserver.session.turns import INTAKE_MAX_S, SHARED, Lane, Share
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
@@ -201,6 +206,23 @@ async def test_renewals_are_charged_only_above_the_normal_rate_of_a_mount(served
     assert (any(debts[:4]), sum(debts) > 50) == (False, True)
 
 
+async def test_a_busy_identity_is_still_read_on_the_connections_that_send_little(served: Harness) -> None:
+    """Regression: reading paused for all mounts of a large job, so their renewals were late and they disconnected."""
+    state = served.server.leader_state
+    flooder, ordinary = [state.sessions.get((await served.peer()).attached.session) for _ in range(2)]
+    handler, share = state.stream_handler, ordinary.stream.lane.share
+    frame = pb.ClientFrame(requests=[pb.Request(getattr=pb.GetAttr(ino=ordinary.root)).SerializeToString()])
+    share.wake()  # the frames have to wait for a turn
+    for session in [flooder] * 100 + [ordinary] * 16:
+        handler.take(session, session.stream, frame.SerializeToString())
+    share.intake_s = 2 * share.allowance.turn_s
+    assert (handler.busy(flooder.stream), handler.busy(ordinary.stream)) == (True, False)
+    share.intake_s = 2 * INTAKE_MAX_S
+    assert handler.busy(ordinary.stream), "many connections that each send little must not block the event loop"
+    await handler.wait_for_capacity(flooder.stream)
+    assert not share.intake_bytes
+
+
 @pytest.mark.full
 async def test_the_batched_recheck_of_grants_covers_all_sessions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
@@ -284,6 +306,7 @@ async def port_of(current: Any, limits: PortLimits) -> AsyncIterator[Any]:
 
 
 async def test_a_crowd_queues_at_the_client_port_and_loses_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_port, "QUEUED_MAX_S", 1000)
     monkeypatch.setattr(listener, "CROWD_TIMEOUT_S", 1000)
     monkeypatch.setattr(listener, "CLIENT_TIMEOUT_S", 1000)
     async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (port, connect):
@@ -298,12 +321,48 @@ async def test_a_crowd_queues_at_the_client_port_and_loses_no_connection(monkeyp
 
 
 async def test_silent_connections_from_many_addresses_do_not_count_as_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_port, "QUEUED_MAX_S", 1000)
     monkeypatch.setattr(listener, "CROWD_TIMEOUT_S", 1000)
     async with port_of(lambda: STARTING, PortLimits(openings=8, opening_s=1000)) as (_, connect):
         _silent = [await connect(source) for source in range(1, 9)]
         reader, writer = await connect(9)
         writer.write(MAGIC + framed(b"x"))
         assert STARTING.detail.encode() in await asyncio.wait_for(reader.read(), 60)
+
+
+async def test_connections_that_were_abandoned_in_the_accept_queue_cost_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the nodes were busy with such connections until the live ones had timed out too, and never recovered."""
+    monkeypatch.setattr(client_port, "QUEUED_MAX_S", 1000)
+    tls = mock.Mock(return_value=ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    port = client_port.FramedListener(LoneNode(lambda: STARTING), pytest.fail, tls)
+    address = await port.start("127.0.0.1", 0)
+    try:
+        for _ in range(100):  # these calls block, so the port cannot accept in between
+            socket.create_connection(address).close()
+        with socket.create_connection(address) as live:
+            live.sendall(b"not a TLS handshake")
+            await until(lambda: port.refused["tls"])
+    finally:
+        await port.close(0.0)
+    assert tls.call_count == 1
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_client_that_waited_too_long_in_the_accept_queue_is_reset_and_keeps_trying(has_tls: bool, monkeypatch) -> None:
+    monkeypatch.setattr(client_port, "QUEUED_MAX_S", 0.02)
+    monkeypatch.setattr(meta_stream, "_REJECTED_WITHIN_S", 0.02)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if has_tls else None
+    port = client_port.FramedListener(LoneNode(lambda: STARTING), pytest.fail)
+    accept = port._accept
+    monkeypatch.setattr(port, "_accept", lambda listening: time.sleep(0.1) or accept(listening))
+    address = Address(*await port.start("127.0.0.1", 0))
+    try:
+        with pytest.raises(StreamEnded, match="may be overloaded") as ended:
+            await meta_stream._open(address, pb.Attach(), 60, tls, None)
+    finally:
+        await port.close(0.0)
+    failure = NotFound([(address, ended.value)])
+    assert (failure.is_transient, failure.is_crowded) == (True, True)
 
 
 async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
