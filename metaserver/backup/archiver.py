@@ -25,14 +25,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
 import errno
 import math
 import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, TypeVarTuple
+from typing import Final, TypeVar, TypeVarTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.events import Notifier
@@ -44,26 +43,17 @@ from keelfs.core.cluster import backups, forks, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import (
-    OBJECT_BYTES,
-    Archive,
-    ArchiveDamaged,
-    Base,
-    Earlier,
-    chain,
-    is_timeline_of,
-)
-from keelfs.metaserver.changelog.block import START, Damaged, Point
-from keelfs.metaserver.changelog.log import Changelog, OtherHistory
-from keelfs.metaserver.changelog.segments import Trimmed
+from keelfs.metaserver.backup import retention, timeline_end
+from keelfs.metaserver.backup.archive import OBJECT_BYTES, Archive, ArchiveDamaged, Base, Earlier, is_timeline_of
+from keelfs.metaserver.changelog.block import START, Point
+from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
 from keelfs.objects.stores import open_store
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import changelog_pb2
 from keelfs.raft.errors import ReplicationError
 
 _T = TypeVar("_T")
@@ -84,23 +74,6 @@ _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 class _Outdated(MetaserverError):
     """The leader has switched to another archive or timeline."""
-
-
-class _End(NamedTuple):
-    """The point up to which the store has the newest timeline that has a base.
-
-    `log_bytes` is the size of the log after `base`. `is_last` is false if the store has a later base or segment that cannot be
-    used.
-    """
-
-    base: Base
-    about: changelog_pb2.ArchivedBase
-    point: Point
-    next_slice: int
-    next_ino: int
-    time_s: float
-    log_bytes: int
-    is_last: bool
 
 
 @dataclass(slots=True)
@@ -443,24 +416,29 @@ class Archiver:
             self._leave()
             raise
         await in_thread(archive.load_damaged, self._resources.config.group)
-        end = await in_thread(_find_end, archive, self._resources.config.group)
-        is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
+        end = await in_thread(timeline_end.find_end, archive, self._resources.config.group)
+        is_intact = end is not None and end.is_last and await in_thread(timeline_end.is_in_place, archive, end)
         if end is not None and await self._has_other_writer(archive, end.base):
             is_intact = False
         # Confirm the leadership. A deposed leader would mistake its successor's uploads for a diverged history.
         await self._resources.replicator.read_barrier()
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
-            history = await _compare(changelog, end.point)
+            history = await timeline_end.compare(changelog, end.point)
             is_usable = is_intact and end.base.timeline == newest and not self._is_before_damage(end.base)
-            if history is _History.HAS_IT and is_own and is_usable and await _can_replay(changelog, end.point):
+            if (
+                history is timeline_end.History.HAS_IT
+                and is_own
+                and is_usable
+                and await timeline_end.can_replay(changelog, end.point)
+            ):
                 self._own_timeline = archive.id, newest
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
-            if _lacks_changes(history, has_written_them=is_own):
+            if timeline_end.lacks_changes(history, has_written_them=is_own):
                 _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
                 if is_own:  # an old copy of the disk: mounts may still use the inode numbers of the lost files
                     await self._skip_inodes(end.next_ino + forks.UNARCHIVED_INODES)
-                await in_thread(_list_end, archive, end)
+                await in_thread(timeline_end.list_end, archive, end)
         self._leave()
         has_base = end is not None and end.base.timeline == newest
         try:
@@ -636,43 +614,6 @@ def _is_idle(item: Item) -> bool:
     return kind is ops.NoteMirror or kind is ops.NoteRehearsal or (kind is ops.Reap and op == ops.Reap((), 1))
 
 
-class _History(enum.Enum):
-    """How this node's changelog relates to a point in the archive."""
-
-    HAS_IT = enum.auto()
-    LACKS_IT = enum.auto()
-    TOO_OLD = enum.auto()  # the changelog does not reach back so far
-
-
-async def _compare(changelog: Changelog, point: Point) -> _History:
-    last = changelog.last
-    try:
-        is_continued = await changelog.read(*point) is not None
-    except OtherHistory:
-        return _History.LACKS_IT
-    except (Trimmed, Damaged):
-        return _History.TOO_OLD
-    return _History.HAS_IT if is_continued or point.digest == last.digest else _History.LACKS_IT
-
-
-async def _can_replay(changelog: Changelog, point: Point) -> bool:
-    """Whether all records after this point can be read, and none shows damage."""
-    last = changelog.last.index
-    try:
-        while point.index < last and (piece := await changelog.read(*point)) is not None:
-            if any(record.shows_damage for record in (await asyncio.to_thread(piece.decode)).records):
-                return False
-            point = piece.last
-    except (Trimmed, Damaged):
-        return False
-    return True
-
-
-def _lacks_changes(history: _History, *, has_written_them: bool) -> bool:
-    """Whether the archive may have changes that this cluster lacks."""
-    return history is _History.LACKS_IT or (history is _History.TOO_OLD and not has_written_them)
-
-
 # --- in threads ---
 
 
@@ -709,71 +650,6 @@ def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch
         return all(epoch > archive.describe_timeline(group, timeline).epoch for timeline in timelines)
     except ArchiveDamaged:
         return False
-
-
-def _is_in_place(archive: Archive, end: _End) -> bool:
-    """Whether the timeline was written to this store URL, and the cluster has not left the store since.
-
-    A store at another URL may be a partial copy, and a store that the cluster has left lacks the later uploads.
-    """
-    return end.about.store == archive.store.url and not archive.ending()
-
-
-def _find_end(archive: Archive, group: int) -> _End | None:
-    """Find the end of the group's backups, starting at its newest readable base. Returns None if no base can be read."""
-    bases = archive.bases(group)
-    for base in reversed(bases):
-        with contextlib.suppress(ArchiveDamaged):
-            return _end_after(archive, base, is_newest=base == bases[-1])
-    return None
-
-
-def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
-    description = archive.describe_base(base)
-    in_timeline = [segment for segment in archive.segments(base.group, base) if segment.timeline == base.timeline]
-    segments = chain(base.at, in_timeline)
-    size = sum([max(segment.stored.size, retention.SEGMENT_BYTES_MIN) for segment in segments])
-    for segment in reversed(segments):
-        with contextlib.suppress(ArchiveDamaged):
-            [last] = archive.read_segments([segment])
-            is_last = is_newest and segment.last == max([other.last for other in in_timeline])
-            point = Point(segment.last, last.digest)
-            return _End(base, description, point, last.next_slice, last.next_ino, segment.stored.modified_s, size, is_last)
-    return _End(
-        base,
-        description,
-        Point(base.at, description.digest),
-        description.next_slice,
-        description.next_ino,
-        description.created_ns / 1e9,
-        0,
-        is_newest and not in_timeline,
-    )
-
-
-def keep_end(archive: Archive, group: int) -> None:
-    """Keep the latest state of a Raft group restorable, by listing it as an earlier backup of each volume.
-
-    This is for a group that no cluster will continue.
-    """
-    if (end := _find_end(archive, group)) is not None:
-        _list_end(archive, end)
-
-
-def _list_end(archive: Archive, end: _End) -> None:
-    """List the end of a timeline as an earlier backup of each of its volumes, so that it stays restorable. Idempotent."""
-    group, timeline, at = end.base.group, end.base.timeline, end.point.index
-    latest, earlier = archive.volumes()
-    own_volumes = [volume for volume in latest if volume.group == group]
-    already_listed = {backup.uuid for backup in earlier if (backup.group, backup.timeline, backup.at) == (group, timeline, at)}
-    last_numbers = {backup.uuid: backup.number for backup in earlier}
-    time = retention.time_in_name(end.time_s)
-    for volume in [volume for volume in own_volumes if volume.uuid not in already_listed]:
-        description = archive.intact_descriptions([volume]).get(volume) or archive.guess_description(volume)
-        entry = Earlier(volume.uuid, time, last_numbers.get(volume.uuid, 0) + 1, group, timeline, at, end.next_slice)
-        description.MergeFrom(admin_pb2.Backup(group=group, name=entry.name, created_s=int(end.time_s), ends_timeline=True))
-        archive.add(entry, description)
-    archive.remove(own_volumes)  # the new timeline lists its own volumes again
 
 
 def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:

@@ -50,8 +50,8 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.metaserver import copy_guard
-from keelfs.metaserver.backup.archiver import keep_end
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
+from keelfs.metaserver.backup.timeline_end import keep_end
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes

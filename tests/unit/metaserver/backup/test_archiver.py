@@ -33,9 +33,9 @@ from keelfs.core.ops.repair import digest
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import ArchiveDamaged, Base
-from keelfs.metaserver.backup.archiver import keep_end
 from keelfs.metaserver.backup.inventory import read_listing
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
+from keelfs.metaserver.backup.timeline_end import keep_end
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
