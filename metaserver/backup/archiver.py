@@ -68,12 +68,15 @@ CHECK_S: Final = 60.0
 #: The exceptions that a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
-_NOT_MOVED: Final = "a switchover has not moved them to this site yet; `keelfs mirror switchover` does that"
 _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 
 class _Outdated(MetaserverError):
     """The leader has switched to another archive or timeline."""
+
+
+class _NotMovedYet(MetaserverError):
+    """The backup settings still name the other site's archive. Every switchover passes through this state."""
 
 
 @dataclass(slots=True)
@@ -308,7 +311,7 @@ class Archiver:
                 if not isinstance(error, ObjectStoreFull):
                     self.stalled = None
                 if str(error) != self._log_error:
-                    log = _log.warning if str(error) == _NOT_MOVED else _log.error  # every switchover passes through this state
+                    log = _log.warning if isinstance(error, _NotMovedYet) else _log.error
                     log("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
                 self._news.notify_all()
@@ -320,8 +323,8 @@ class Archiver:
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         if mirror.intended_backup_store(self._txn) and succession.switchover(self._txn) is not None:
-            # The settings still name the other site's archive, which must stay restorable without this site's stores.
-            raise MetaserverError(_NOT_MOVED)
+            # The other site's archive must stay restorable without this site's stores.
+            raise _NotMovedYet("a switchover has not moved them to this site yet; `keelfs mirror switchover` does that")
         timeline = await self._open(settings, changelog)
         await self._register_writer(timeline)
         checked_s = self._clock()
