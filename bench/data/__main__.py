@@ -73,8 +73,8 @@ def conditions(options: argparse.Namespace, juicefs: str) -> str:
     """Describe what a reader needs to repeat the run. `juicefs` is the name and version that `measure` returns."""
     text = f"{os.cpu_count()} cores; {STREAMS} streams; medians of {options.rounds} rounds"
     text += f"; sizes scaled by {options.scale:g}" if options.scale != 1 else ""
-    text += "".join(f"; `{option}`" for option in options.mount_options) + "."
-    return f"{text} Origin of {juicefs}: {options.origins}." if juicefs else text
+    text += "".join(f"; `{option}`" for option in options.mount_options)
+    return f"{text}; {juicefs}. {peers.origins(options)}" if juicefs else f"{text}."
 
 
 def compare(options: argparse.Namespace) -> None:

@@ -158,7 +158,7 @@ def compare(options: argparse.Namespace) -> None:
         experiment = Experiment(site, Dlio(options.python))
         rows = [row for training in TRAININGS if training.name in options.parts for row in experiment.training(training)]
         rows += experiment.checkpoint() if _LLAMA in options.parts else ()
-    conditions = f"{os.cpu_count()} cores, {experiment.juicefs}. Origins: {options.origins}."
+    conditions = f"{os.cpu_count()} cores, {experiment.juicefs}. {peers.origins(options)}"
     print(text := table(rows, conditions, recorded(TABLE) if options.record else ""))
     if options.record:
         record(TABLE, text)

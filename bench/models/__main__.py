@@ -42,7 +42,7 @@ def compare(options: argparse.Namespace) -> None:
     results: dict[str, list[figures.Figure]] = {}
     try:
         with running(settings) as site:
-            print(conditions := f"{site.conditions()}. Origins: {options.origins}.", end="\n\n", flush=True)
+            print(conditions := f"{site.conditions()}. {peers.origins(options)}", end="\n\n", flush=True)
             for part in dict.fromkeys(options.parts):
                 print(f"== {part}", file=sys.stderr)
                 with site.scope():
