@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from keelfs.base.exit_codes import ExitCode
 from keelfs.tls.certificates import make_client
 from tests.kit.outcomes import errno_of
 from tests.kit.real.cluster import Cluster, authority_in, keelfs
@@ -104,14 +105,22 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
     (top / "a/b/c/f").write_text("mine")
     shutil.rmtree(top / "a/b")
     env = {key: value for key, value in os.environ.items() if key not in ("KEELFS_TLS_CERT", "KEELFS_TLS_KEY")}
+    certs = authority_in(cluster.home / f"certs-of-{name}")
+    env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"  # without it, commands use the admin certificate that the server has recorded
     if name == "certificate":
-        certs = authority_in(cluster.home / "certs-of-tenant")
         make_client(certs, name)
-        env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"
         env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
+    else:  # a command on a mount takes that mount's token
+        token = team.token.read_text()
+        team.token.write_text("invalid")
+        assert str(team.token) in keelfs("trash", "list", top, env=env, check=False).stderr
+        team.token.write_text(token)
     listed = json.loads(keelfs("trash", "list", top, "--json", env=env).stdout)
     assert {entry["path"] for entry in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
     options = ("--token-file", team.token) if name == "token" else ()
+    assert "secret" in keelfs("trash", "list", cluster.url).stdout
+    for arguments in (("list", cluster.url), ("restore", cluster.url, "secret")):
+        assert keelfs("trash", *arguments, *options, env=env, check=False).returncode == ExitCode.DENIED
     refusal = keelfs("trash", "restore", team.url, "a/b", "--to", f"{team.url}/a/none/deeper", *options, env=env, check=False)
     assert f"'{name}/a/none' does not exist" in refusal.stderr
     keelfs("trash", "restore", f"{team.url}/a/b", ".", *options, env=env)
