@@ -3801,6 +3801,7 @@ class BackupStatus(_message.Message):
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
     INTENDED_STORE_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
+    UNCHECKED_BACKUPS_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     """The ID of the archive. Empty if backups are off."""
     store: _builtins.str
@@ -3825,6 +3826,8 @@ class BackupStatus(_message.Message):
     """A promoted mirror's own store, while its backups still go to its former source's."""
     is_full: _builtins.bool
     """Whether the store has refused the last write for lack of space."""
+    unchecked_backups: _builtins.int
+    """How many earlier backups had no snapshot, so that the last rehearsal did not check their file data."""
     def __init__(
         self,
         *,
@@ -3840,10 +3843,11 @@ class BackupStatus(_message.Message):
         rehearsal_warning: _builtins.str = ...,
         intended_store: _builtins.str = ...,
         is_full: _builtins.bool = ...,
+        unchecked_backups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "intended_store", b"intended_store", "is_full", b"is_full", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "intended_store", b"intended_store", "is_full", b"is_full", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store", "unchecked_backups", b"unchecked_backups"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4190,6 +4194,7 @@ class NoteRehearsalRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     NEEDS_BASE_FIELD_NUMBER: _builtins.int
+    UNCHECKED_BACKUPS_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     """The ID of the archive that was checked."""
     error: _builtins.str
@@ -4198,6 +4203,8 @@ class NoteRehearsalRequest(_message.Message):
     """What was not checked, or may cause harm later."""
     needs_base: _builtins.bool
     """Whether the stored state is damaged, so that the leader must write a new base."""
+    unchecked_backups: _builtins.int
+    """How many earlier backups have no snapshot, so that their file data was not checked."""
     def __init__(
         self,
         *,
@@ -4205,10 +4212,11 @@ class NoteRehearsalRequest(_message.Message):
         error: _builtins.str = ...,
         warning: _builtins.str = ...,
         needs_base: _builtins.bool = ...,
+        unchecked_backups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1620,22 +1620,26 @@ class NoteRehearsal(_message.Message):
     ARCHIVE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    UNCHECKED_BACKUPS_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     """The archive that was restored."""
     error: _builtins.str
     """Why the restore failed, or empty."""
     warning: _builtins.str
     """A problem that did not stop it, or empty."""
+    unchecked_backups: _builtins.int
+    """How many earlier backups have no snapshot, so that their file data was not checked."""
     def __init__(
         self,
         *,
         archive: _builtins.str = ...,
         error: _builtins.str = ...,
         warning: _builtins.str = ...,
+        unchecked_backups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

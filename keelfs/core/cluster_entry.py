@@ -73,6 +73,7 @@ class NoteRehearsal(Op):
     archive: str
     error: str
     warning: str
+    unchecked_backups: int
 
 
 @operation("set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,

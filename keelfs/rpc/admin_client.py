@@ -335,9 +335,13 @@ class AdminClient(FileCalls, AccessCalls):
         reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.KeptDataRequest(volume=volume), reads=True)
         return reply
 
-    def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
+    def note_rehearsal(
+        self, archive: str, error: str, warning: str, *, needs_base: bool = False, unchecked_backups: int = 0
+    ) -> None:
         """Record a rehearsal's result. Set `needs_base` if the stored state is damaged, so that the leader rewrites it."""
-        request = admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning, needs_base=needs_base)
+        request = admin_pb2.NoteRehearsalRequest(
+            archive=archive, error=error, warning=warning, needs_base=needs_base, unchecked_backups=unchecked_backups
+        )
         self._call("NoteRehearsal", request, reads=True)
 
     # dumps

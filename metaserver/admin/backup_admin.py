@@ -147,9 +147,10 @@ class BackupAdmin(AdminPortService):
 
     @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
-        texts = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
+        archive, error, warning = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
         leader_state = self._owner_state()
-        require_success(await leader_state.writes.call(ops.NoteRehearsal(*texts), by=call.identity))
+        op = ops.NoteRehearsal(archive, error, warning, request.unchecked_backups)
+        require_success(await leader_state.writes.call(op, by=call.identity))
         if request.needs_base:
             leader_state.archiver.want_base()
         return admin_pb2.NoteRehearsalReply()
@@ -199,6 +200,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
         status.has_state, status.intended_store = leader_state.audits.has_state, mirror.intended_backup_store(resources.store)
         status.rehearsed_s, status.rehearsal_error = rehearsal.at_s, rehearsal.error
         status.rehearsal_warning = leader_state.rehearsals.trouble or rehearsal.warning
+        status.unchecked_backups = rehearsal.unchecked_backups
     return status
 
 

@@ -1,7 +1,6 @@
 """Runs `keelfs backup verify` for this Raft group on a schedule. The command records its result in the state.
 
-It runs in a separate process at low priority, and works in the node's data directory. It prints only the number of
-backups whose data it could not check, if there are any.
+It runs in a separate process at low priority, and works in the node's data directory.
 """
 
 from __future__ import annotations
@@ -66,11 +65,6 @@ class Rehearsals:
                 # Waiting before reading cannot deadlock, because the output fits into the pipes.
                 code = await process.wait()
                 error_line = await process.last_error_line()
-                if (unchecked := (await process.read(32)).strip()).isdigit():
-                    _log.warning(
-                        "the rehearsal did not check the file data of some earlier backups; `keelfs backup verify` says why",
-                        unchecked_backups=int(unchecked),
-                    )
         except OSError as error:
             return str(error)
         finally:

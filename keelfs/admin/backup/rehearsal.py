@@ -62,7 +62,7 @@ class RehearsalReport:
 
     - `wall_ns` is the wall-clock time of the last change.
     - `unchecked_backups` counts the earlier backups whose data was not checked, because they have no snapshot. They are normal
-      after a restore, so they are not among the `warnings`, which would mark the cluster as unhealthy until they expire.
+      after a restore, so they are not among the `warnings`, which would change the exit code until they expire.
     - `is_damaged` is set if the latest state cannot be rebuilt.
     - `errors` describe what a restore would lack.
     - `warnings` describe what was not checked, or may do harm later.

@@ -47,6 +47,7 @@ class VolumeProtection:
       been none.
     - `interval_s` is the time between earlier backups, or 0 if they are off.
     - `error` describes a problem of the backups, and `mirror_note` a problem or limitation of the mirror.
+    - `unchecked_backups` counts the earlier backups of the whole Raft group whose file data the last rehearsal did not check.
     """
 
     volume: str
@@ -59,6 +60,7 @@ class VolumeProtection:
     site_loss_s: float | None = None
     mirror: str = ""
     mirror_note: str = ""
+    unchecked_backups: int = 0
 
     @property
     def server_loss_text(self) -> str:
@@ -80,7 +82,9 @@ class VolumeProtection:
 
     @property
     def rehearsed_text(self) -> str:
-        return "never" if self.rehearsal_age_s is None else f"{age_text(self.rehearsal_age_s)} ago"
+        if self.rehearsal_age_s is None:
+            return "never"
+        return f"{age_text(self.rehearsal_age_s)} ago{', in part' if self.unchecked_backups else ''}"
 
     @property
     def earlier_text(self) -> str:
@@ -107,7 +111,14 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
     for backup in group.volumes:
         ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, backup.last_s)]
         protection = VolumeProtection(
-            backup.volume, status.store, loss_s, ages[0], ages[1], backup.interval_s, error or backup.error
+            backup.volume,
+            status.store,
+            loss_s,
+            ages[0],
+            ages[1],
+            backup.interval_s,
+            error or backup.error,
+            unchecked_backups=status.unchecked_backups,
         )
         if (cover := site_loss.best_cover(mirrors, backup.volume)) is not None:
             in_part = "cannot be promoted, only dumped" * cover.mirror.in_part
@@ -127,6 +138,11 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     if group.status.rehearsal_warning:
         text = f"the last rehearsal of a restore warns: {group.status.rehearsal_warning}"
         advice = "run `keelfs backup verify` where all stores can be reached"
+        yield Problem(ProblemKind.REHEARSAL_INCOMPLETE, "", text, advice, Level.OK)
+    if group.status.unchecked_backups:
+        unchecked = counted(group.status.unchecked_backups, "earlier backup", "earlier backups")
+        text = f"the last rehearsal of a restore did not check the file data of {unchecked}"
+        advice = "this is normal after a return to an older state; to check a backup, restore it as a new volume"
         yield Problem(ProblemKind.REHEARSAL_INCOMPLETE, "", text, advice, Level.OK)
     for backup in group.volumes:
         if backup.error:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say, show
+from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import silent
@@ -229,9 +229,8 @@ def verify(
                     "; ".join(rehearsal.errors),
                     "; ".join(rehearsal.warnings),
                     needs_base=rehearsal.is_damaged,
+                    unchecked_backups=rehearsal.unchecked_backups,
                 )
-            if scheduled and rehearsal.unchecked_backups:
-                show(str(rehearsal.unchecked_backups))  # the leader logs it
             if not as_json and not scheduled:
                 _show_rehearsed(rehearsal, f"Raft group {number}: " if group_clients or len(results) > 1 else "")
     if as_json:

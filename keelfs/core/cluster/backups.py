@@ -48,11 +48,13 @@ class Rehearsal:
     """The result of a rehearsal.
 
     `error` describes what a restore would lack. `warning` describes what was not checked, or may cause problems later.
+    `unchecked_backups` counts the earlier backups whose file data was not checked, because they have no snapshot.
     """
 
     at_s: int = 0
     error: str = ""
     warning: str = ""
+    unchecked_backups: int = 0
 
 
 def settings(txn: ReadTxn) -> BackupSettings | None:
@@ -92,7 +94,7 @@ def decode_rehearsal(value: bytes) -> Rehearsal:
     """Decode the result of the last rehearsal. Raises CorruptState."""
     try:
         fields = _fields(value)
-        return Rehearsal(int(fields["at_s"]), str(fields["error"]), str(fields["warning"]))
+        return Rehearsal(int(fields["at_s"]), str(fields["error"]), str(fields["warning"]), int(fields["unchecked_backups"]))
     except (ValueError, TypeError, KeyError) as error:
         raise CorruptState(f"the result of the last rehearsal cannot be read: {error}") from error
 
@@ -130,5 +132,6 @@ def note_rehearsal(txn: WriteTxn, ctx: Context, op: NoteRehearsal) -> Result:
     """Record the result of a rehearsal. Raises ESTALE if the cluster has switched to another archive."""
     if not op.archive or op.archive != archive_id(txn):
         raise FsError(errno.ESTALE, "the backups were set up again during the rehearsal; repeat it")
-    txn.put(keys.REHEARSAL, _encode(asdict(Rehearsal(ctx.wall_ns // 10**9, op.error[:TEXT_MAX], op.warning[:TEXT_MAX]))))
+    outcome = Rehearsal(ctx.wall_ns // 10**9, op.error[:TEXT_MAX], op.warning[:TEXT_MAX], op.unchecked_backups)
+    txn.put(keys.REHEARSAL, _encode(asdict(outcome)))
     return Result()

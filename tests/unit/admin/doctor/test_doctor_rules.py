@@ -121,6 +121,7 @@ CASES = (
     (backed_up(error="no keys"), "backups", "problem", "no keys"),
     (backed_up(store="", has_state=False), "backups", "problem", "keelfs backup setup"),
     (backed_up(rehearsal_error="a gap"), "backups", "problem", "has failed: a gap"),
+    (backed_up(unchecked_backups=2), "backups", "warning", "the file data of 2 earlier backups"),
     (backed_up(since_s=NOW - 8 * DAY), "backups", "problem", "no restore was rehearsed"),
     (backed_up(has_state=False), "health", "problem", "backup yet, so the health is unknown"),
     (backed_up(interval_s=0), "backups", "warning", "--backup-interval"),

@@ -102,6 +102,14 @@ def test_any_backup_problem_degrades_the_health(status: dict[str, Any]) -> None:
     assert advice.health(view).level == "degraded"
 
 
+def test_a_rehearsal_with_unchecked_backups_is_shown_as_partial_and_only_warns() -> None:
+    complete, partial = (view_with(rehearsed_s=NOW - 5, unchecked_backups=count) for count in (0, 2))
+    assert [view.every_backup[0].rehearsed_text for view in (complete, partial)] == ["5 s ago", "5 s ago, in part"]
+    [warning] = judge(partial).warnings
+    assert "did not check the file data of 2 earlier backups" in warning.text
+    assert judge(partial).level == "ok"
+
+
 def test_the_dashboard_reports_unknown_health_until_a_backup_is_complete() -> None:
     assert advice.health(view_with()).advice == "Nothing to do."
     assert advice.health(view_with(has_state=False)).level == "unknown"

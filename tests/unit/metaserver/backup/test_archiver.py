@@ -42,7 +42,6 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.logs import capture_logs
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.raft_groups import groups
@@ -98,7 +97,7 @@ async def test_an_idle_cluster_uploads_nothing_until_the_next_change(bucket: Buc
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
         await flush(site)
         before, writes = bucket.keys(), site.server.leader_state.writes
-        for op in (ops.Reap((), 1), ops.NoteRehearsal(bucket.archive.id, "", ""), ops.NoteMirror("m", "h:1", 1, 1)):
+        for op in (ops.Reap((), 1), ops.NoteRehearsal(bucket.archive.id, "", "", 0), ops.NoteMirror("m", "h:1", 1, 1)):
             assert not (await writes.call(op)).errno
         await ask(site, lambda client: client.flush_backups())
         await let_pass_async(0.1, "several intervals")
@@ -501,7 +500,7 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
 
 
 @pytest.mark.full
-async def test_a_scheduled_rehearsal_logs_how_many_backups_it_could_not_check(bucket: Bucket, tmp_path: Path) -> None:
+async def test_a_scheduled_rehearsal_records_how_many_backups_it_could_not_check(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "source") as site:
         create_mirror_data(site, tmp_path / "mirror")
         await make_later_changes(bucket, site)
@@ -509,9 +508,8 @@ async def test_a_scheduled_rehearsal_logs_how_many_backups_it_could_not_check(bu
     async with bucket.served(tmp_path / "mirror", rehearsal_command=command) as site:
         await promote(site, force=True)
         await bucket.assert_restorable(site)
-        with capture_logs() as records:
-            assert await site.server.leader_state.rehearsals._rehearse() == ""
-    assert [record["unchecked_backups"] for record in records if "unchecked_backups" in record] == [2]
+        assert await site.server.leader_state.rehearsals._rehearse() == ""
+        assert (await status(site)).backup.unchecked_backups == 2
 
 
 @pytest.mark.full
