@@ -50,7 +50,7 @@ class LeaderRole:
         self._writes = writes
         self._admission = admission
         self._requests = requests
-        self._baseline = baseline
+        self.baseline: Final = baseline
         self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases)
 
     @property
@@ -68,14 +68,11 @@ class LeaderRole:
     def abandon(self, forwarded: Forwarded | None) -> None: ...
     def reattached(self, session: int) -> None: ...
 
-    def began_behind(self, attach: meta_pb2.Attach) -> bool:
-        return self._baseline.is_behind(attach)
-
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
         # Reads of a snapshot cannot rely on the mount's lease, because a proxy renews that lease without asking the leader.
         stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
-        stream.frame.attached.leadership = self._baseline.leadership
+        stream.frame.attached.leadership = self.baseline.leadership
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 

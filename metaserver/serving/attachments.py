@@ -344,8 +344,11 @@ class Attachments:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
         if (existing := self._sessions.with_secret(attach.secret)) is not None:
             existing.require_current(attach)  # before `resume`, which would let a stale attach keep the session alive
-        began_behind = self._role.began_behind(attach)
-        if began_behind and not self._knows_secret(attach):
+        guard, knows_secret = self._permits.guard(permit, attach.session), False
+        with contextlib.suppress(CorruptState):  # `resume` does not need the session's record
+            knows_secret = self._knows_secret(attach)
+        has_gone_back = lost_changes.has_gone_back(self._txn, attach, self._role.baseline, guard, knows_secret=knows_secret)
+        if has_gone_back and not knows_secret:
             raise AttachRefused(_GONE_BACK)  # close nothing, because another client may have the session's number by now
         session = self._sessions.resume(*proof)
         root = footprint.find(self._txn, session.root)
@@ -355,8 +358,7 @@ class Attachments:
         previous_permit = session.permit
         if previous_permit is not None and previous_permit.subtree.top != permit.subtree.top:
             session.changed_subtree = True
-        guard = self._permits.guard(permit, session.id)
-        if began_behind or lost_changes.has_gone_back(self._txn, attach, guard):
+        if has_gone_back:
             # The state has lost changes that this client has seen, so close the session. Otherwise the client would write on
             # top of lost data, and rely on locks that the state does not have. `fenced` prevents a resume even if the log has
             # no space for the close.

@@ -23,6 +23,7 @@ class Forwarder:
     """Implements ServingRole. `requests` executes the requests that are not forwarded."""
 
     is_full = False  # it queues no changes
+    baseline = None  # a proxy or a mirror may lag
 
     def __init__(self, tables: SessionTables, forwarding: Forwarding, barrier: Barrier | None, requests: Requests) -> None:
         self.barrier: Final = barrier
@@ -36,9 +37,6 @@ class Forwarder:
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         return await self._forwarding.open(attach, permit, connected)
-
-    def began_behind(self, attach: meta_pb2.Attach) -> bool:
-        return False  # a proxy or a mirror may lag
 
     def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         self._forwarding.on_local_session(session, attach)

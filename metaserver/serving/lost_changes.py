@@ -5,9 +5,8 @@ has the sessions, without their last changes. The clients would then write on to
 allocations that the state does not have. A client that has lost nothing, such as a mount at the promoted mirror, keeps its
 session.
 
-There are two checks, and each reports only what cannot happen without a rollback. `has_gone_back` looks for the client's
-changes in the current state. It also works after a promotion, but new changes can hide a loss from it. `Baseline` compares with
-the state at the start of the leadership, so it needs neither the session nor the files.
+`has_gone_back` compares the client's evidence with two states. The current state also reveals a loss in a promotion, but new
+changes can hide the loss. They cannot alter the `Baseline`, which needs neither the session nor the files.
 """
 
 from __future__ import annotations
@@ -41,38 +40,46 @@ class Baseline:
         #: Random, because a server that starts from an old disk repeats Raft terms.
         self.leadership: Final = self._group_prefix + secrets.token_hex(8)
         # Not `index_applied`, because the empty entry that begins a term would hide the first lost change.
-        self._version = store.index_written + succession.versions_ahead(store)
-        self._next_session: int | None = None
+        self.version: Final = store.index_written + succession.versions_ahead(store)
+        self.next_session: int | None = None
         with contextlib.suppress(CorruptState):  # a damaged counter proves nothing
-            self._next_session = numbers.counter(store, keys.NEXT_SESSION)
+            self.next_session = numbers.counter(store, keys.NEXT_SESSION)
 
-    def is_behind(self, attach: Attach) -> bool:
-        """Whether an earlier leader gave the client a session or a version that this leadership did not inherit."""
+    def applies_to(self, attach: Attach) -> bool:
+        """Whether the client comes from an earlier leadership of this Raft group."""
         # The sessions and versions of another Raft group can arrive during a leadership, when their volume moves.
-        if attach.last_leadership == self.leadership or not attach.last_leadership.startswith(self._group_prefix):
-            return False
-        if self._next_session is not None and attach.session >= self._next_session:
+        return attach.last_leadership != self.leadership and attach.last_leadership.startswith(self._group_prefix)
+
+
+def has_gone_back(txn: ReadTxn, attach: Attach, baseline: Baseline | None, guard: Guard | None, *, knows_secret: bool) -> bool:
+    """Whether the state has lost the client's session, one of its changes, or a change that it has seen in an open file.
+
+    `knows_secret` says that the state has the session, and that the client has presented its secret.
+    """
+    # Skip files in snapshots, because a later snapshot may reuse their inode numbers.
+    versions = {file.ino: file.version >> VERSION_SHIFT for file in attach.seen_files[:EVIDENCE_MAX] if is_live(file.ino)}
+    if baseline is not None and baseline.applies_to(attach):
+        if baseline.next_session is not None and attach.session >= baseline.next_session:
             return True
-        if attach.was_proxied:  # a proxy's streams outlast a failover, and then show this leader's changes
-            return False
-        versions = [seen_file.version for seen_file in attach.seen_files[:EVIDENCE_MAX] if is_live(seen_file.ino)]
-        return max(versions, default=0) >> VERSION_SHIFT > self._version
+        # A proxy's streams outlast a failover, and then show this leader's changes.
+        if not attach.was_proxied and max(versions.values(), default=0) > baseline.version:
+            return True
+    return knows_secret and _lacks_change(txn, attach, versions, guard)
 
 
-def has_gone_back(txn: ReadTxn, attach: Attach, guard: Guard | None) -> bool:
-    """Whether the state lacks a change that the client has made, or has seen in an open file."""
+def _lacks_change(txn: ReadTxn, attach: Attach, versions: dict[int, int], guard: Guard | None) -> bool:
+    """Whether the current state lacks a result of the session, or has an inode that is older than its entry in `versions`."""
     with contextlib.suppress(CorruptState):  # a damaged volume is read-only anyway
-        if (session := reads.session(txn, attach.session)) is None:  # a local session, which cannot write
+        if (session := reads.session(txn, attach.session)) is None:
             return False
         for seq in attach.logged_seqs[:EVIDENCE_MAX]:
             # The state keeps every result above `acked_seq`, so a missing result means that the change was lost.
             if seq > session.acked_seq and txn.get(keys.result(attach.session, seq)) is None:
                 return True
-        for seen_file in attach.seen_files[:EVIDENCE_MAX]:
-            # Skip files in snapshots, because a later snapshot may reuse their inode numbers.
-            inode = footprint.find(txn, seen_file.ino) if is_live(seen_file.ino) else None
+        for ino, version in versions.items():
+            inode = footprint.find(txn, ino)
             if inode is None or inode.volume != session.volume or (guard is not None and not guard.may_read(inode)):
                 continue
-            if inode.version < seen_file.version >> VERSION_SHIFT:
+            if inode.version < version:
                 return True
     return False

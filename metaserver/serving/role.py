@@ -14,6 +14,7 @@ from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.serving.lost_changes import Baseline
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -24,6 +25,10 @@ class ServingRole(Protocol):
     @property
     def barrier(self) -> Barrier | None:
         """The read barrier that confirms that this node's state is current. None if shared leases guarantee that instead."""
+
+    @property
+    def baseline(self) -> Baseline | None:
+        """The state with which this node began to lead. None at a proxy or a mirror."""
 
     @property
     def is_full(self) -> bool:
@@ -37,9 +42,6 @@ class ServingRole(Protocol):
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         """Open the mount's session at the leader or the source (see Forwarding). Returns None if the session is to be local."""
-
-    def began_behind(self, attach: meta_pb2.Attach) -> bool:
-        """Whether this node began to lead with an older state than the resuming client had seen (lost_changes.py)."""
 
     def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened. Raises AttachRefused."""
