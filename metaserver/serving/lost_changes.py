@@ -7,6 +7,10 @@ session.
 
 `has_gone_back` compares the client's evidence with two states. The current state also reveals a loss in a promotion, but new
 changes can hide the loss. They cannot alter the `Baseline`, which needs neither the session nor the files.
+
+A false report gives a healthy client's writers EIO, so unreadable records are no evidence. Damage can still cause one if it
+lowers a number but leaves it readable, as can a repair that resets the number. For the session counter, that affects only
+sessions that have already ended. For the offset of versions (succession.py), it affects any client with open files.
 """
 
 from __future__ import annotations
@@ -58,8 +62,11 @@ def has_gone_back(txn: ReadTxn, attach: Attach, baseline: Baseline | None, guard
     """
     # Skip files in snapshots, because a later snapshot may reuse their inode numbers.
     versions = {file.ino: file.version >> VERSION_SHIFT for file in attach.seen_files[:EVIDENCE_MAX] if is_live(file.ino)}
+    if succession.is_offset_damaged(txn):
+        versions.clear()
     if baseline is not None and baseline.applies_to(attach):
-        if baseline.next_session is not None and attach.session >= baseline.next_session:
+        # If the state has the session, a counter at or below its number is damaged.
+        if not knows_secret and baseline.next_session is not None and attach.session >= baseline.next_session:
             return True
         # A proxy's streams outlast a failover, and then show this leader's changes.
         if not attach.was_proxied and max(versions.values(), default=0) > baseline.version:

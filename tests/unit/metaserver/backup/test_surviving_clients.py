@@ -21,6 +21,7 @@ from keelfs.api.file_handle import FileHandle
 from keelfs.api.options import config_of
 from keelfs.client.attr import size_of
 from keelfs.client.operations import FATTR_SIZE, Caller
+from keelfs.core import codec, keys
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
@@ -301,3 +302,30 @@ async def test_a_file_forgets_its_lost_version_even_if_an_invalidation_overtakes
         await until(lambda: client.meta.connected)
         assert client.meta.session_id == session
         assert size_of(cache.files[file.ino].attr) == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [(keys.NEXT_SESSION, codec.encode_counter(1)), (keys.AHEAD, b"rot")],
+    ids=["low session counter", "unreadable version offset"],
+)
+async def test_a_damaged_counter_is_not_mistaken_for_a_rollback(
+    tmp_path: Path, bucket: Bucket, key: bytes, value: bytes
+) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "data") as site:
+            await ask(site, lambda client: client.set_backups("", b""))
+            peer = await site.peer()
+            site.server.store.put(keys.AHEAD, codec.encode_counter(1000))  # as after a volume move
+            await peer.create(b"file")
+            client = await connect(site, clients)
+            session, file = client.meta.session_id, await open_file(client, b"file")
+            site.server.store.put(key, value)
+            await detach(peer)  # the damage is stored with this entry
+        await until(lambda: not client.meta.connected)
+        site = await servers.enter_async_context(bucket.served(tmp_path / "data", listen=site.listen))
+        assert site.server.store.get(key) == value
+        await until(lambda: client.meta.connected)
+        assert client.meta.session_id == session
+        await store(file, 0, b"data")
