@@ -125,7 +125,7 @@ class MetadataCache:
 
     def refresh(self, file: OpenFile, attr: Attr, tick: int) -> Attr:
         """Apply attributes that were requested at `tick` to an open file. Returns the newest known ones."""
-        if attr.version < file.attr.version and not self.attrs.fresh(file.ino, tick):
+        if attr.version < file.attr.version and file.attr is not file.doubted_attr and not self.attrs.fresh(file.ino, tick):
             # The answer is outdated, so use the known attributes instead. If the answer was overtaken only by the end of a
             # watch, the kernel got no invalidation, and would cache the outdated attributes.
             attr = file.attr

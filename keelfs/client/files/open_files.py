@@ -54,6 +54,7 @@ class OpenFile:
     # the inode at the server
     stale: bool = False  # another client changed the file: fetch its attributes before using it
     is_unconfirmed: bool = False  # not reopened since its session ended, so `version` may be from before a rollback
+    doubted_attr: Attr | None = None  # `attr` when its session ended; a rollback may have undone it, so any answer is newer
     has_own_watch: bool = False  # its changes are announced even without a watch on its directory
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags

@@ -78,7 +78,8 @@ class Reopening:
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
-            file.is_unconfirmed |= not wakes
+            if not wakes:
+                file.is_unconfirmed, file.doubted_attr = True, file.attr
             # Keep the file in the table even if the program closes it meanwhile. `_reopening` drops this reference.
             file.opens += 1
             is_written = file.dirty and file.data.written_ns
@@ -223,7 +224,7 @@ class Reopening:
         self._suspended.discard(file)
 
     async def _open(self, file: OpenFile) -> Attr:
-        tick, old_attr = self._attrs.tick, file.attr
+        tick = self._attrs.tick
         try:
             response = await self._meta.read(
                 pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
@@ -236,9 +237,7 @@ class Reopening:
         attr = Attr(response.attr)
         file.is_unconfirmed &= attr.version < max(file.version, file.attr.version)  # then `_show` replaces both
         self._check_writers(file, attr.version)
-        newest = self._cache.learn(response.attr, tick)
-        # If an invalidation has overtaken the answer, `learn` prefers the file's attributes, which a rollback may have undone.
-        return attr if file.is_unconfirmed and newest is old_attr else newest
+        return self._cache.learn(response.attr, tick)
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:
         """Switch the file to the volume's version, unless the journal is still setting the file aside."""

@@ -329,3 +329,19 @@ async def test_a_damaged_counter_is_not_mistaken_for_a_rollback(
         await until(lambda: client.meta.connected)
         assert client.meta.session_id == session
         await store(file, 0, b"data")
+
+
+@pytest.mark.full
+async def test_an_overtaken_answer_is_preferred_to_the_attributes_of_an_ended_session(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
+        client = await connect(site, clients)
+        cache, file = client.top.cache, await open_file(client, b"file")
+        empty, tick = cache.files[file.ino].attr.raw, cache.attrs.tick
+        await store(file, 0, b"data")
+        await open_file(client, b"file")  # unlike a commit, this updates the open file's attributes
+        cache.attrs.drop(file.ino)  # as an invalidation does
+        client.top.reopening.session_ended(wakes=False)
+        assert size_of(cache.learn(empty, tick)) == 0
+        await until(lambda: cache.files[file.ino].opens == 2, "the reopening")
+        cache.attrs.drop(file.ino)
+        assert size_of(cache.learn(empty, tick)) == 4
