@@ -68,7 +68,8 @@ def has_gone_back(txn: ReadTxn, attach: Attach, baseline: Baseline | None, guard
         # If the state has the session, a counter at or below its number is damaged.
         if not knows_secret and baseline.next_session is not None and attach.session >= baseline.next_session:
             return True
-        # A proxy's streams outlast a failover, and then show this leader's changes.
+        # A proxy's streams outlast a failover, and then show this leader's changes. Only the last stream matters,
+        # because a client stops reading from a proxy before it attaches elsewhere.
         if not attach.was_proxied and max(versions.values(), default=0) > baseline.version:
             return True
     return knows_secret and _lacks_change(txn, attach, versions, guard)

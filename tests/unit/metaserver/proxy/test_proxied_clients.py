@@ -410,6 +410,43 @@ async def test_a_failover_is_not_mistaken_for_a_rollback(site: Site, is_proxied:
         assert meta.session_id == session
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("delayed", ["attach", "answer"])
+async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(site: Site, monkeypatch, delayed: str) -> None:
+    first, (proxy, second) = site.leader, site.followers
+    is_waiting, may_continue, open_session = asyncio.Event(), asyncio.Event(), proxied_sessions.ProxiedSessions.open
+
+    async def open_slowly(*arguments: Any) -> ProxiedSession | None:
+        proxied = await open_session(*arguments) if delayed == "answer" else None
+        is_waiting.set()
+        await may_continue.wait()
+        return proxied or await open_session(*arguments)
+
+    async with client(site, proxy, proxy.listen) as meta:
+        session, seen_files = meta.session_id, []
+        meta.events.seen_files.subscribe(lambda: seen_files)
+
+        async def see_new_file() -> None:
+            name = f"{delayed}{len(seen_files)}".encode()  # the cases share a volume
+            attr = Attr((await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
+            seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
+
+        await see_new_file()
+        monkeypatch.setattr(proxied_sessions.ProxiedSessions, "open", open_slowly)
+        meta.connector.reconnect("for the test")
+        await until(is_waiting.is_set, "the attach")
+        for successor in (second, first):
+            await site.transfer_leadership(successor)
+            await until(lambda successor=successor: successor.leads, "the next leader")
+        assert not meta.connected
+        may_continue.set()
+        await see_new_file()
+        former = meta.attachment
+        meta.connector.reconnect("for the test")
+        await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
+        assert (meta.session_id, meta.connector.was_told_gone_back) == (session, False)
+
+
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         ino = ino_of(await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=b"used", mode=0o100644))))
