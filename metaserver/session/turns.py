@@ -76,9 +76,9 @@ LANE_BYTES_MAX: Final = 40 << 20
 SHARE_BYTES_MAX: Final = 64 << 20
 #: The memory that each lane may still use while its share is above SHARE_BYTES_MAX. It does not count toward MEMORY_MAX.
 LANE_BYTES_MIN: Final = 32 << 10
-#: The time that a share may spend on receiving frames between two turns, even if each lane receives less than LANE_BYTES_MIN.
-#: It is enough for a frame from each of several thousand mounts, and well below an election timeout.
-INTAKE_MAX_S: Final = 0.2
+#: Between two turns, a share may spend at most this many times `turn_s` on receiving frames, however little each lane receives.
+#: For a share that is alone, that is enough for a frame from each of several thousand mounts, and below an election timeout.
+INTAKE_TURNS: Final = 10
 #: The limit on one share's waiting requests, incomplete frames and unsent answers. The allocator needs up to a third more.
 MEMORY_MAX: Final = 160 << 20
 _STUCK_S: Final = 2.0  # a lane counts as stuck after this long above LANE_BYTES_MIN
@@ -402,7 +402,7 @@ class Lane:
         is_over = self.held_bytes > LANE_BYTES_MIN and (self.held_bytes > LANE_BYTES_MAX or self._is_crowded)
         # A thousand ordinary mounts together need more than a turn. If all had to wait, their leases would expire.
         sends_much = share.intake_s > share.allowance.turn_s and share.intake_bytes[self] > LANE_BYTES_MIN
-        return is_over or sends_much or share.intake_s > INTAKE_MAX_S
+        return is_over or sends_much or share.intake_s > INTAKE_TURNS * share.allowance.turn_s
 
     async def wait_for_capacity(self) -> None:
         while self.is_full and self.stream.ending is None:

@@ -37,7 +37,7 @@ from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import STARTING
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Outbox
-from keelfs.metaserver.session.turns import INTAKE_MAX_S, SHARED, Lane, Share
+from keelfs.metaserver.session.turns import INTAKE_TURNS, SHARED, Lane, Share
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
@@ -217,10 +217,20 @@ async def test_a_busy_identity_is_still_read_on_the_connections_that_send_little
         handler.take(session, session.stream, frame.SerializeToString())
     share.intake_s = 2 * share.allowance.turn_s
     assert (handler.busy(flooder.stream), handler.busy(ordinary.stream)) == (True, False)
-    share.intake_s = 2 * INTAKE_MAX_S
+    share.intake_s = 2 * INTAKE_TURNS * share.allowance.turn_s
     assert handler.busy(ordinary.stream), "many connections that each send little must not block the event loop"
     await handler.wait_for_capacity(flooder.stream)
     assert not share.intake_bytes
+
+
+async def test_small_frames_on_many_connections_do_not_stall_other_tenants() -> None:
+    """Regression: they blocked the event loop for 0.2 s, and the identity's other tokens then waited 800 rounds for a turn."""
+    share, frame_s = Share(float, SHARED), 20e-6
+    for _ in range(500):
+        lane = Lane(share, Outbox(), 1, pytest.fail)
+        while not lane.is_full:
+            lane.charge_intake(share.clock() - frame_s, 1024)
+    assert share.debt_s < 0.02
 
 
 @pytest.mark.full
