@@ -94,7 +94,7 @@ class NotFound(ClientError):
         """Whether the failures suggest the overload that follows a failover.
 
         That is the case if one node did not answer in time, and another node either names the silent node as the leader or
-        resets connections.
+        resets connections. A node that resets a connection after a long wait meets both conditions by itself.
         """
         silent = {address for address, ended in self.failures if ended.pending}
         is_busy = any(ended.reset or ended.hint in silent for _, ended in self.failures)
