@@ -131,7 +131,10 @@ class FramedListener(Listener):
         After a failover, thousands of clients contact a node that is not the leader. Dropping them saves the handshakes, and
         they try the next node even without a redirect.
         """
-        if super()._should_shed(arrival) or arrival.waited_s > QUEUED_MAX_S:
+        if super()._should_shed(arrival):
+            return True
+        if arrival.waited_s > QUEUED_MAX_S:
+            self.refusals.note("this node accepts connections too slowly, and resets some; their clients retry", "overloaded")
             return True
         return (
             self._tls is not None

@@ -138,6 +138,8 @@ async def _open(
             stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
             # The lease counts from here, after the connect. A busy node can delay a connection for longer than a lease lasts.
             asked_s = lease_time()
+            if tls is None:  # without a handshake, any delay so far was the resolver's or the network's, not the node's
+                began_s = asked_s
             attached = await stream.attach(attach)
     except TimeoutError:
         raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None

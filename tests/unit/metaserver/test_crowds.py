@@ -7,10 +7,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import select
 import socket
 import ssl
 import stat
-import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.framing import MAGIC, framed
+from tests.kit.logs import capture_logs
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.servers.granted import secured
 from tests.kit.servers.lone_node import LoneNode
@@ -360,19 +361,33 @@ async def test_connections_that_were_abandoned_in_the_accept_queue_cost_no_hands
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_a_client_that_waited_too_long_in_the_accept_queue_is_reset_and_keeps_trying(has_tls: bool, monkeypatch) -> None:
     monkeypatch.setattr(client_port, "QUEUED_MAX_S", 0.02)
-    monkeypatch.setattr(meta_stream, "_REJECTED_WITHIN_S", 0.02)
+    monkeypatch.setattr(meta_stream, "_REJECTED_WITHIN_S", 0)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if has_tls else None
     port = client_port.FramedListener(LoneNode(lambda: STARTING), pytest.fail)
-    accept = port._accept
-    monkeypatch.setattr(port, "_accept", lambda listening: time.sleep(0.1) or accept(listening))
+    listen = port._listen
+    monkeypatch.setattr(port, "_listen", lambda listening: None)
     address = Address(*await port.start("127.0.0.1", 0))
+    (poller := select.poll()).register(*port._sockets)
     try:
-        with pytest.raises(StreamEnded, match="may be overloaded") as ended:
-            await meta_stream._open(address, pb.Attach(), 60, tls, None)
+        attempt = asyncio.create_task(meta_stream._open(address, pb.Attach(), 60, tls, None))
+        await until(lambda: poller.poll(0), "the connection")
+        await asyncio.sleep(5 * client_port.QUEUED_MAX_S)
+        listen(*port._sockets)
+        with capture_logs() as records, pytest.raises(StreamEnded, match="may be overloaded") as ended:
+            await attempt
+        assert [record["reason"] for record in records] == ["overloaded"]
     finally:
         await port.close(0.0)
     failure = NotFound([(address, ended.value)])
     assert (failure.is_transient, failure.is_crowded) == (True, True)
+
+
+async def test_a_slow_resolver_is_not_mistaken_for_an_overloaded_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = mock.Mock(attach=mock.AsyncMock(side_effect=Disconnected()))
+    monkeypatch.setattr(meta_stream.ClientStream, "connect", connect := mock.AsyncMock(return_value=stream))
+    monkeypatch.setattr(meta_stream, "lease_time", lambda: 5.0 * connect.await_count)
+    with pytest.raises(StreamEnded, match="--tls-ca"):
+        await meta_stream._open(Address("node", 1), pb.Attach(), 60, None, None)
 
 
 async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
