@@ -371,7 +371,8 @@ async def test_a_client_that_waited_too_long_in_the_accept_queue_is_reset_and_ke
     try:
         attempt = asyncio.create_task(meta_stream._open(address, pb.Attach(), 60, tls, None))
         await until(lambda: poller.poll(0), "the connection")
-        await asyncio.sleep(5 * client_port.QUEUED_MAX_S)
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as younger:
+            await until(lambda: listener.Arrival.of(younger).waited_s > client_port.QUEUED_MAX_S, "an overdue connection")
         listen(*port._sockets)
         with capture_logs() as records, pytest.raises(StreamEnded, match="may be overloaded") as ended:
             await attempt
