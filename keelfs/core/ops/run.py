@@ -16,6 +16,7 @@ import errno
 import stat
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 from keelfs.core.context import Context, journal_time
@@ -113,7 +114,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
     for step, at_ns in zip(steps, op.times_ns, strict=True):
         if is_journaled:
             run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *other_fields)
-        results.append(_STEPS[type(step)](run, step))
+        is_ahead = is_journaled and type(step) is CreateFile and max(at_ns, step.ctime_ns) > ctx.wall_ns
+        results.append(_STEPS[type(step)](run, _clamp_times(step, at_ns, ctx.wall_ns) if is_ahead else step))
         # Check from the second step on, because one step alone costs no more than the same operation outside a run.
         if len(results) > 1:
             run.check_work_limit()
@@ -127,6 +129,16 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
 def create_file(txn: WriteTxn, ctx: Context, op: CreateFile) -> Result:
     """Create a file with its data and attributes, in a run of its own. Result: inode, parent, first (the cookie)."""
     return apply(txn, ctx, Run((op,), (ctx.now_ns,))).parts[0]
+
+
+def _clamp_times(op: CreateFile, created_ns: int, wall_ns: int) -> CreateFile:
+    """Clamp a new file's atime and mtime to `wall_ns`, because the clock may have been set back since the mount read it.
+
+    Only a time between the file's creation and its last change comes from that clock. A program has set any other, so it stays.
+    """
+    changed_ns = max(created_ns, op.ctime_ns)
+    atime_ns, mtime_ns = (min(ns, wall_ns) if created_ns <= ns <= changed_ns else ns for ns in (op.atime_ns, op.mtime_ns))
+    return replace(op, atime_ns=atime_ns, mtime_ns=mtime_ns)
 
 
 def _create_file(run: _BufferedRun, op: CreateFile) -> Result:

@@ -106,6 +106,19 @@ def test_a_commit_clamps_a_future_mtime_to_its_ctime() -> None:
     assert written.mtime_ns == written.ctime_ns == world.now_ns
 
 
+@pytest.mark.parametrize("explicit_ns", [None, -HOUR, HOUR])
+def test_a_journaled_file_gets_no_future_times_unless_a_program_has_set_them(explicit_ns: int | None) -> None:
+    """The mount has written the file while the leader's clock was a day ahead."""
+    world = Clocked()
+    created_ns = world.now_ns + DAY
+    times = (created_ns, created_ns + 1) if explicit_ns is None else (created_ns + explicit_ns,) * 2
+    step = e.CreateFile(world.root, b"f", 0o644, 0, ROOT, 0, *times, created_ns + 2)
+    (result,) = world.apply(Item(world.session, 10**6, 0, e.Run((step,), (created_ns,)), step.ctime_ns))
+    assert result.inode is not None
+    assert result.inode.ctime_ns == world.now_ns
+    assert (result.inode.atime_ns, result.inode.mtime_ns) == ((world.now_ns,) * 2 if explicit_ns is None else times)
+
+
 def test_a_sweep_keeps_a_possibly_open_new_file_even_if_the_clock_is_behind() -> None:
     """The file was created after the sweep's list of open files was taken."""
     world = Clocked()
