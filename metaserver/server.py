@@ -272,7 +272,7 @@ class Server:
             await self._replicator.replayed()
         self._check_membership()
         self._check_group()
-        # An existing state may be an old copy, so the server must skip slice numbers that may be in use. One entry does not
+        # An existing state may be an old copy, so the server must skip numbers that may be in use. One entry does not
         # imply an existing state, because a new sole voter has already logged its first entry.
         if self._replicator.status().index_last > 1:
             self.resources.restart.choose_distance(next_slice(self.store))

@@ -2743,8 +2743,6 @@ class SlicesInUsePiece(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
-    INO_FIELD_NUMBER: _builtins.int
-    NEXT_INO_FIELD_NUMBER: _builtins.int
     SOURCE_INDEX_FIELD_NUMBER: _builtins.int
     SOURCE_NS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
@@ -2753,10 +2751,6 @@ class SlicesInUsePiece(_message.Message):
     """The first slice number that has not been allocated."""
     end: _builtins.bool
     """Whether this is the last piece. Without that piece, the lists are incomplete."""
-    ino: _builtins.int
-    """The inode number up to which chunks have been read, to show the progress."""
-    next_ino: _builtins.int
-    """An upper bound on all inode numbers."""
     source_index: _builtins.int
     """At a mirror, the index of the source's last record in this state."""
     source_ns: _builtins.int
@@ -2792,14 +2786,12 @@ class SlicesInUsePiece(_message.Message):
         end: _builtins.bool = ...,
         sizes: _abc.Iterable[_builtins.int] | None = ...,
         volumes: _abc.Iterable[_builtins.int] | None = ...,
-        ino: _builtins.int = ...,
-        next_ino: _builtins.int = ...,
         source_index: _builtins.int = ...,
         source_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "end", b"end", "index", b"index", "ino", b"ino", "next_ino", b"next_ino", "next_slice", b"next_slice", "pending_deletions", b"pending_deletions", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "end", b"end", "index", b"index", "next_slice", b"next_slice", "pending_deletions", b"pending_deletions", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

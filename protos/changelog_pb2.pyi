@@ -625,15 +625,12 @@ class ArchivedSegment(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
-    NEXT_INO_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     """The chain digest of the last record."""
     next_slice: _builtins.int
     """The state's next slice number, at that record or later."""
     admins: _builtins.str
     """The admin addresses of the nodes at that time."""
-    next_ino: _builtins.int
-    """The state's next inode number, at that record or later."""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Batch]:
         """The records, in order."""
@@ -645,11 +642,10 @@ class ArchivedSegment(_message.Message):
         digest: _builtins.bytes = ...,
         next_slice: _builtins.int = ...,
         admins: _builtins.str = ...,
-        next_ino: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "batches", b"batches", "digest", b"digest", "next_ino", b"next_ino", "next_slice", b"next_slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "batches", b"batches", "digest", b"digest", "next_slice", b"next_slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -670,7 +666,6 @@ class ArchivedBase(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
-    NEXT_INO_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     """The chain digest of the state."""
     next_slice: _builtins.int
@@ -689,8 +684,6 @@ class ArchivedBase(_message.Message):
     """The admin addresses of that cluster's nodes."""
     store: _builtins.str
     """The URL of the store to which it was written."""
-    next_ino: _builtins.int
-    """The state's next inode number."""
     def __init__(
         self,
         *,
@@ -703,11 +696,10 @@ class ArchivedBase(_message.Message):
         cluster_id: _builtins.str = ...,
         admins: _builtins.str = ...,
         store: _builtins.str = ...,
-        next_ino: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_ino", b"next_ino", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "store", b"store", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "store", b"store", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

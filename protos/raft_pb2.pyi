@@ -230,7 +230,7 @@ class Item(_message.Message):
 
     @_builtins.property
     def skip_numbers(self) -> Global___SkipNumbers:
-        """Skips slice numbers that may be in use elsewhere."""
+        """Skips inode and slice numbers that may be in use elsewhere."""
 
     @_builtins.property
     def set_backups(self) -> Global___SetBackups:
@@ -1549,29 +1549,25 @@ Global___RaiseFormat: _TypeAlias = RaiseFormat  # noqa: Y015
 
 @_typing.final
 class SkipNumbers(_message.Message):
-    """Skips slice numbers that may be in use elsewhere. See keelfs/core/cluster/forks.py."""
+    """Skips inode and slice numbers that may be in use elsewhere. See keelfs/core/cluster/forks.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     DISTANCE_FIELD_NUMBER: _builtins.int
     IS_FORK_FIELD_NUMBER: _builtins.int
-    INODES_FROM_FIELD_NUMBER: _builtins.int
     distance: _builtins.int
     """How many numbers to skip."""
     is_fork: _builtins.bool
-    """The state has forked, so inode and session numbers are skipped too."""
-    inodes_from: _builtins.int
-    """If not 0, the operation only raises the next inode number to at least this value."""
+    """The state has forked, so session numbers are skipped too."""
     def __init__(
         self,
         *,
         distance: _builtins.int = ...,
         is_fork: _builtins.bool = ...,
-        inodes_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "inodes_from", b"inodes_from", "is_fork", b"is_fork"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "is_fork", b"is_fork"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

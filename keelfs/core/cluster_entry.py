@@ -41,11 +41,10 @@ class RevokeToken(Op):
 @operation("skip_numbers", "cluster.forks.skip", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
     visible=False, since=0, volume="none", sent=None)  # fmt: skip
 class SkipNumbers(Op):
-    """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
+    """Skip inode and slice numbers; at a fork of the state, session numbers too (cluster/forks.py)."""
 
     distance: int
     is_fork: bool = False
-    inodes_from: int = 0  # if set, only the inode counter is raised, to at least this number
 
 
 @operation("raise_format", "cluster.formats.raise_to", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,

@@ -48,6 +48,16 @@ def next_free(txn: ReadTxn, key: bytes, count: int = 1, start: int = 0) -> int:
     return first if first + count <= stripe + width else stripe + period
 
 
+def skip(txn: WriteTxn, key: bytes, count: int) -> None:
+    """Advance a counter past `count` of this Raft group's own numbers. Different counts give different next numbers."""
+    first = next_free(txn, key)
+    if txn.get(keys.OWN_GROUP) is not None:
+        width = STRIPES.get(key, 1)
+        finished_stripes = (first % width + count) // width
+        count += finished_stripes * width * (GROUPS_MAX - 1)  # the other groups' stripes in between
+    txn.put(key, codec.encode_counter(first + count))
+
+
 def raise_to(txn: WriteTxn, floors: Sequence[int]) -> None:
     """Raise each counter to at least its floor. `floors` are another group's counters, in the order of keys.FIRST_NUMBER."""
     for key, floor in zip(keys.FIRST_NUMBER, floors, strict=False):

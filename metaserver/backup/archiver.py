@@ -39,7 +39,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers
-from keelfs.core.cluster import backups, forks, mirror, succession
+from keelfs.core.cluster import backups, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -48,7 +48,6 @@ from keelfs.metaserver.backup.archive import OBJECT_BYTES, Archive, ArchiveDamag
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
@@ -137,9 +136,8 @@ class Archiver:
     store is full, `stalled` is the newest timeline, which may be used only for reading and deleting.
     """
 
-    def __init__(self, resources: ServerResources, writes: Writes) -> None:
+    def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
-        self._writes = writes
         self._txn = resources.store
         self._clock = resources.clock
         self._news = Notifier()
@@ -381,7 +379,7 @@ class Archiver:
                 break
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
-            segment.admins, segment.next_ino = self._resources.admins(), numbers.counter(self._txn, keys.NEXT_INO)
+            segment.admins = self._resources.admins()
             stored_bytes = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored_bytes, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
@@ -439,8 +437,6 @@ class Archiver:
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
             if timeline_end.lacks_changes(history, has_written_them=is_own):
                 _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
-                if is_own:  # an old copy of the disk: mounts may still use the inode numbers of the lost files
-                    await self._skip_inodes(end.next_ino + forks.UNARCHIVED_INODES)
                 await in_thread(timeline_end.list_end, archive, end)
         self._leave()
         has_base = end is not None and end.base.timeline == newest
@@ -452,12 +448,6 @@ class Archiver:
         except ObjectStoreFull:
             await self._stall(Timeline(archive, Base(self._resources.config.group, newest, 0, ""), 0, 0, START), settings)
             raise
-
-    async def _skip_inodes(self, floor: int) -> None:
-        if numbers.counter(self._txn, keys.NEXT_INO) < floor:
-            result = await self._writes.call(ops.SkipNumbers(0, inodes_from=floor))
-            if result.errno:
-                raise MetaserverError(f"the inode numbers of the lost changes cannot be skipped: {result.detail}")
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
@@ -586,7 +576,6 @@ class Archiver:
             digest=point.digest,
             created_ns=resources.time.wall_ns(),
             next_slice=numbers.counter(self._txn, keys.NEXT_SLICE),
-            next_ino=numbers.counter(self._txn, keys.NEXT_INO),
             state_bytes=self._txn.stat().used_bytes,
             cluster_id=resources.cluster_id(),
             admins=resources.admins(),

@@ -29,7 +29,6 @@ class TimelineEnd(NamedTuple):
     about: changelog_pb2.ArchivedBase
     point: Point
     next_slice: int
-    next_ino: int
     time_s: float
     log_bytes: int
     is_last: bool
@@ -100,15 +99,12 @@ def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> TimelineEnd:
             [last] = archive.read_segments([segment])
             is_last = is_newest and segment.last == max([other.last for other in in_timeline])
             point = Point(segment.last, last.digest)
-            return TimelineEnd(
-                base, description, point, last.next_slice, last.next_ino, segment.stored.modified_s, size, is_last
-            )
+            return TimelineEnd(base, description, point, last.next_slice, segment.stored.modified_s, size, is_last)
     return TimelineEnd(
         base,
         description,
         Point(base.at, description.digest),
         description.next_slice,
-        description.next_ino,
         description.created_ns / 1e9,
         0,
         is_newest and not in_timeline,

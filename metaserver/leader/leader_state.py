@@ -67,7 +67,7 @@ class LeaderState(ElectedState, WriteConditions):
             if predecessor is not None and predecessor.own == resources.cluster_id()
             else None
         )
-        self.archiver: Final = Archiver(resources, writes)
+        self.archiver: Final = Archiver(resources)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
         self.background = BackgroundWork(
             resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission, self.followed_by

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from keelfs.core.cluster.forks import APART, RESTART
-from keelfs.core.entry import Item, Result, SkipNumbers
+from keelfs.core.declaration import DiskUse
+from keelfs.core.entry import AllocateIds, Item, Op, Result, SkipNumbers
 from keelfs.raft.errors import ReplicationError
 
 #: A restart also skips a random share of the remaining numbers below _HORIZON. That share is at most 1/2048, so that a crash
@@ -25,10 +26,11 @@ def of_fork() -> int:
 
 
 class Restart:
-    """Skips slice numbers after a restart.
+    """Skips inode and slice numbers after a restart.
 
-    A server cannot distinguish its data directory from an old copy, whose next slice numbers may already be in use. So a server
-    that starts with an existing state skips ahead before it allocates any.
+    A server cannot distinguish its data directory from an old copy, whose next numbers may already be in use: by objects in the
+    store, or by files that programs still have open. So a server that starts with an existing state skips ahead before it
+    assigns any.
     """
 
     def __init__(self) -> None:
@@ -39,9 +41,12 @@ class Restart:
         """Choose the distance to skip. Call it if the server starts with an existing state."""
         self._distance = RESTART + secrets.randbelow(max((_HORIZON - next_slice) // 2048, RESTART))
 
-    def skip(self, submit: Callable[[Item, Callable[[Result | ReplicationError], None]], None]) -> None:
-        """Submit the SkipNumbers operation, unless it is unnecessary, in flight, or already applied."""
-        if self._distance and not self._is_in_flight:
+    def skip_before(self, op: Op, submit: Callable[[Item, Callable[[Result | ReplicationError], None]], None]) -> None:
+        """Submit SkipNumbers if `op` may take numbers, unless it is unnecessary, in flight, or already applied."""
+        if not self._distance or self._is_in_flight:
+            return
+        # Any operation that needs space may create an inode. Even an unlink does, for a directory of the trash.
+        if type(op) is AllocateIds or op.declared.disk is not DiskUse.FREE:
             self._is_in_flight = True
             submit(Item(0, 0, 0, SkipNumbers(self._distance)), self._answered)
 

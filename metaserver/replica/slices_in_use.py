@@ -55,8 +55,7 @@ def pieces(
     newer states. The allocations and the delete queue are read afterwards, so that the whole list is valid for the final state.
     Raises CorruptState, StoreError.
     """
-    next_slice, next_ino = (counter(view, key) for key in (keys.NEXT_SLICE, keys.NEXT_INO))
-    new_piece = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=next_slice, next_ino=next_ino)
+    new_piece = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=counter(view, keys.NEXT_SLICE))
     piece = new_piece()
     position = mirror.find(view) if copies else None
     if position is not None:
@@ -77,7 +76,6 @@ def pieces(
                 piece.sizes.append(size)
                 piece.volumes.append(volume)
         if items >= PIECE_ITEMS:
-            piece.ino = keys.number_at(key)
             yield piece
             piece, items = new_piece(), 0
     for _, value in view.scan(keys.SLICE_ALLOCATION):

@@ -99,7 +99,9 @@ def _size(waiting: _QueuedOp) -> int:
 
 
 def _by_volume(batch: list[_QueuedOp], is_late: Callable[[int], bool]) -> list[tuple[int, list[_QueuedOp]]]:
-    """Split a batch into entries of one volume each, keeping the order within a volume. Returns (volume, operations) pairs.
+    """Split a batch into entries of one volume each, keeping the order within a volume.
+
+    Returns (volume, operations) pairs, in the order of their first operations.
 
     A LeaveVolume operation may freeze its volume. It gets an entry of its own, because the state machine and the observers
     check only once per entry whether the volume is frozen. If a session has a late change in an entry, or has lost its leases,
@@ -111,19 +113,21 @@ def _by_volume(batch: list[_QueuedOp], is_late: Callable[[int], bool]) -> list[t
     for waiting in batch:
         item, volume = waiting.item, waiting.volume
         if type(item.op) is ops.LeaveVolume:
-            entries += [*parts.items(), (volume, [waiting])]
+            entries.append((volume, [waiting]))
             parts, with_late = {}, set()
         else:
             last_session = parts[volume][-1].item.session if volume in parts else 0
             if last_session and last_session != item.session and (volume in with_late or is_late(last_session)):
                 # All changes of an entry get the same version. If another session's write shared it, the conflict check would
                 # mistake that write for the late session's own (invariant L4).
-                entries.append((volume, parts.pop(volume)))
+                del parts[volume]
                 with_late.discard(volume)
-            parts.setdefault(volume, []).append(waiting)
+            if volume not in parts:
+                entries.append((volume, parts.setdefault(volume, [])))
+            parts[volume].append(waiting)
             if item.is_late:
                 with_late.add(volume)
-    return [*entries, *parts.items()]
+    return entries
 
 
 def _ignore(_: Result | ReplicationError) -> None:
@@ -314,10 +318,10 @@ class Writes:
         if refusal is not None and not self.is_duplicate(item.session, item.seq):
             done(refusal)
             return
-        if type(item.op) is ops.AllocateIds and item.op.kind == ops.SLICE_IDS:
-            # This server may have started from an old copy of its disk. Unless it skips ahead first, it could allocate slice
-            # numbers that objects in the store already use.
-            self._restart.skip(lambda skip, on_result: self.submit(skip, None, on_result, volume))
+        # All volumes share the counters, so the skip goes to the very front: into the first entry of the next batch.
+        self._restart.skip_before(
+            item.op, lambda skip, skipped: self._deferred.insert(0, _QueuedOp(skip, None, skipped, volume))
+        )
         (self._deferred if overtakes else self._queue).append(_QueuedOp(item, request, done, volume))
         self._schedule()
 

@@ -131,10 +131,10 @@ def _why_unfreed(client: AdminClient, volume: Volume, store: ObjectStore, report
 
 
 def _with_progress(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
-    """Yield the pieces, and show a progress bar. It counts inode numbers, which may have gaps."""
-    with progress("reading the metadata") as update:
+    """Yield the pieces, and show a running count of their slices."""
+    with progress("listing the slices in use", None) as update:
         for piece in pieces:
-            update(completed=piece.ino, total=piece.next_ino)
+            update(advance=len(piece.used))
             yield piece
 
 

@@ -11,7 +11,7 @@ import contextlib
 from typing import Final
 
 from keelfs.core import codec, keys, numbers, session_closing
-from keelfs.core.cluster import catalog, moves
+from keelfs.core.cluster import moves
 from keelfs.core.context import Context
 from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
@@ -20,10 +20,8 @@ from keelfs.core.txn import WriteTxn
 
 #: A fork skips at least this many numbers, which is more than a cluster uses between two forks.
 APART: Final = 1 << 40
-#: A restart skips at least this many slice numbers.
+#: A restart skips at least this many inode and slice numbers.
 RESTART: Final = 1 << 26
-#: A state that is older than its backups skips their inode numbers, and this many more for changes that were not uploaded.
-UNARCHIVED_INODES: Final = 1 << 26
 #: A record in the object store cannot raise the slice counter beyond this, because anyone with the store's credentials can
 #: forge such a record.
 FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
@@ -34,14 +32,12 @@ def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
 
     A fork also closes all sessions, because their mounts may have used more numbers than the state records.
     """
-    if op.inodes_from:
-        with contextlib.suppress(CorruptState):  # as in `_add`
-            _add(txn, keys.NEXT_INO, max(op.inodes_from - numbers.counter(txn, keys.NEXT_INO), 0))
-        return Result()
     if not op.is_fork:
-        # A Raft group owns only one in GROUPS_MAX ranges of numbers (numbers.py), so it must skip further to pass RESTART
-        # numbers of its own.
-        _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
+        # `distance` spans the stripes of all Raft groups (numbers.py). A group still skips at least RESTART numbers of its own.
+        count = op.distance if txn.get(keys.OWN_GROUP) is None else op.distance // numbers.GROUPS_MAX + RESTART
+        for counter in (keys.NEXT_INO, keys.NEXT_SLICE):
+            with contextlib.suppress(CorruptState):  # as in `_add`
+                numbers.skip(txn, counter, count)
         return Result()
     raise_counters(txn, op.distance)
     abort_moves(txn, ctx)

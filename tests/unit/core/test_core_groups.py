@@ -42,6 +42,17 @@ def test_raft_groups_never_allocate_the_same_id(key: bytes, budget: Budget) -> N
         assert all(end <= following for (_, end), (following, _) in itertools.pairwise(allocated))
 
 
+@pytest.mark.parametrize("group", [1, 2, numbers.GROUPS_MAX])
+def test_a_skip_counts_only_the_raft_groups_own_numbers(group: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise most distances end in another group's stripe, and two copies of a disk continue with the same number."""
+    monkeypatch.setitem(numbers.STRIPES, keys.NEXT_INO, 4)
+    own_numbers = [number for number in range(2, 2000) if number // 4 % numbers.GROUPS_MAX == group - 1]
+    for count, expected in enumerate(own_numbers):
+        (txn := DictTxn()).put(keys.OWN_GROUP, codec.encode_counter(group))
+        numbers.skip(txn, keys.NEXT_INO, count)
+        assert numbers.next_free(txn, keys.NEXT_INO) == expected
+
+
 def test_an_id_range_wider_than_a_stripe_is_refused_only_with_raft_groups() -> None:
     txn, count = DictTxn(), numbers.STRIPES[keys.NEXT_INO] + 1
     assert numbers.next_free(txn, keys.NEXT_INO, count) == 2

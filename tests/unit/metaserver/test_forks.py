@@ -146,17 +146,19 @@ async def test_an_adoption_skips_the_former_owners_numbers_even_without_randomne
     assert all(after - before > distances.APART // 2 for before, after in itertools.pairwise(firsts))
 
 
-async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
+async def test_a_copy_of_a_data_directory_allocates_other_slices_and_inodes_than_the_original(tmp_path: Path) -> None:
     async with original_server(tmp_path):
         pass
     clone_disk(tmp_path / "first", tmp_path / "copy")
     firsts = []
     for name in ("first", "copy"):
         async with serving(tmp_path / name, volume=False) as site:
-            firsts.append((await numbers(site))[0])
-            assert (await numbers(site))[0] == firsts[-1] + COUNT  # numbers are skipped only once for each start
-    assert min(firsts) > forks.RESTART
-    assert firsts[0] != firsts[1]
+            first_slice, ino, _ = await numbers(site)
+            assert (await numbers(site))[:2] == (first_slice + COUNT, ino + 1)  # numbers are skipped only once for each start
+            firsts.append((first_slice, ino))
+    for original, copy in zip(*firsts, strict=True):
+        assert min(original, copy) > forks.RESTART
+        assert original != copy
 
 
 def adopt(home: Path) -> None:

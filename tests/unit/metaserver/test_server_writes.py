@@ -14,6 +14,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
+from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 from tests.kit.state_in_memory import MemoryStore
@@ -79,6 +80,20 @@ async def test_changes_of_other_sessions_after_a_late_change_start_a_new_log_ent
         writes.submit(Item(session, number, 0, ops.Reap((number,), 1)), None, lambda outcome: None, 7)
     await yield_to_loop()
     assert [seqs(hint) for _, hint, _ in log.proposed] == [[1, 2, 3], [4, 5]]
+
+
+@pytest.mark.parametrize("op", [ops.AllocateIds(ops.INODE_IDS, 1), ops.Unlink(1, b"f", ops.ROOT)])
+async def test_the_skip_after_a_restart_precedes_the_entries_of_all_volumes(op, monkeypatch):
+    monkeypatch.setattr(log_format, "encode_payload", lambda *_: b"")
+    (restart := Restart()).choose_distance(0)
+    writes = make_writes(log := SlowLog(), Clock(5), conditions=(conditions := WriteConditions()), restart=restart)
+    conditions.is_late = {2}.__contains__
+    writes.submit(Item(0, 0, 0, OP), None, lambda outcome: None, 8, overtakes=True)
+    for session, volume in ((1, 7), (2, 8), (3, 8)):
+        writes.submit(Item(session, 1, 0, op), b"", lambda outcome: None, volume)
+    await yield_to_loop()
+    is_skip = [type(item.op) is ops.SkipNumbers for _, hint, _ in log.proposed for item in hint.items]
+    assert is_skip == [True, False, False, False, False]
 
 
 async def test_operations_are_batched_while_an_entry_is_in_progress():

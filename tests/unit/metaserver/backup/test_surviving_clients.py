@@ -20,7 +20,7 @@ from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.options import config_of
 from keelfs.client.attr import size_of
-from keelfs.client.operations import FATTR_SIZE, Caller
+from keelfs.client.operations import FATTR_MODE, FATTR_SIZE, Caller
 from keelfs.core import codec, keys
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
@@ -148,11 +148,10 @@ async def test_writes_fail_after_a_rollback_to_a_disk_that_lacks_the_session(tmp
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("loss", ["session", "data", "file", "file whose number is reused"])
+@pytest.mark.parametrize("loss", ["session", "data", "file", "file whose name is reused"])
 async def test_changes_after_a_start_from_an_old_disk_do_not_hide_a_loss(tmp_path: Path, bucket: Bucket, loss: str) -> None:
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:
-            await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
             peer = await site.peer()
             if not loss.startswith("file"):
                 ino = ino_of(await peer.create(b"file"))
@@ -174,7 +173,7 @@ async def test_changes_after_a_start_from_an_old_disk_do_not_hide_a_loss(tmp_pat
         other_session = other.meta.session_id
         if loss != "file":
             other_file = await open_file(other, b"file")
-            assert other_file.ino == ino
+            assert (other_file.ino == ino) != loss.startswith("file")
             for _ in range(10):
                 await store(other_file, 0, b"new")
         may_return.set()
@@ -183,31 +182,29 @@ async def test_changes_after_a_start_from_an_old_disk_do_not_hide_a_loss(tmp_pat
         assert site.server.leader_state.sessions.get(other_session) is not None
 
 
-@pytest.mark.full
-async def test_an_old_disk_skips_the_inode_numbers_of_lost_files_and_a_restart_skips_none(
-    tmp_path: Path, bucket: Bucket
-) -> None:
-    async def start_and_create(disk: str, name: bytes) -> int:
-        async with bucket.served(tmp_path / disk) as site:
-            await flush(site)
-            ino = ino_of(await (peer := await site.peer()).create(name))
-            await detach(peer)
-            await flush(site)
-            return ino
-
-    kept = await start_and_create("data", b"kept")
-    for disk in ("first", "second"):
-        clone_disk(tmp_path / "data", tmp_path / disk)
-    lost, first, second = [await start_and_create(disk, b"new") for disk in ("data", "first", "second")]
-    assert kept + 1 == lost < first < second < 1 << 31
+async def test_a_handle_of_a_file_that_an_old_disk_lacks_never_reaches_a_new_file(tmp_path: Path, bucket: Bucket) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await ask(site, lambda client: client.set_backups("", b""))  # so that nothing reveals the disk's age
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            client = await connect(site, clients)
+            await store(lost := await open_file(client, b"lost"), 0, b"lost")
+            may_return = delay_return(client)
+        await until(lambda: not client.meta.connected)
+        site = await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await store(await open_file(await connect(site, clients), b"other"), 0, b"secret")
+        may_return.set()
+        await until(lambda: client.meta.connected)
+        for call in (lambda: lost.read(0, 99), lambda: lost.setattr(NO_CHANGES._replace(valid=FATTR_MODE, mode=0o777), ROOT)):
+            assert await refusal(call) in (errno.ENOENT, errno.ESTALE)
 
 
 @pytest.mark.full
 async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path: Path, bucket: Bucket) -> None:
-    """Its number and its version are ahead of the state, but are no evidence of another rollback."""
+    """Its version is ahead of the state, but is no evidence of another rollback."""
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:
-            await ask(site, lambda client: client.set_backups("", b""))  # so that no inode numbers are skipped
             async with site.server.resources.pressure.paused():
                 clone_disk(tmp_path / "old", tmp_path / "new")
             await (await site.peer()).create(b"gone")
