@@ -103,6 +103,17 @@ class StateCapture:
             view.close()
 
 
+def _readable_counters(txn: ReadTxn) -> tuple[int, ...]:
+    """Return the counters for a changelog record, or none if one is damaged.
+
+    Only a mirror of some volumes needs them. If it assigns other numbers without them, its digest differs and it halts.
+    """
+    try:
+        return volumes.counters(txn)
+    except CorruptState:
+        return ()
+
+
 class Applier:
     """Implements keelfs.raft.api.StateMachine on a store."""
 
@@ -169,7 +180,7 @@ class Applier:
             entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
             work = Application(store, self._apply, entry, may_pause=self._may_pause)
         entry = work.entry
-        counters = volumes.counters(store) if entry.switched and changelog is not None else ()
+        counters = _readable_counters(store) if entry.switched and changelog is not None else ()
         has_failed = False
         # Prefetch each entry at most once, so that it makes progress even if its pages are evicted again.
         may_be_cold = index != self._prefetched_index
