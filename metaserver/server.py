@@ -47,7 +47,6 @@ from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.mirror_service import MirrorService
-from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.background import space
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
@@ -272,10 +271,6 @@ class Server:
             await self._replicator.replayed()
         self._check_membership()
         self._check_group()
-        # An existing state may be an old copy, so the server must skip numbers that may be in use. One entry does not
-        # imply an existing state, because a new sole voter has already logged its first entry.
-        if self._replicator.status().index_last > 1:
-            self.resources.restart.choose_distance(next_slice(self.store))
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")

@@ -118,6 +118,7 @@ class LeaderState(ElectedState, WriteConditions):
         return min([limit for limit in limits if limit is not None], default=None)
 
     def _make_writes(self, resources: ServerResources) -> Writes:
+        resources.restart.begin_leadership(resources.store)
         return Writes(
             resources.replicator,
             resources.store,

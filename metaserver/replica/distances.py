@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
-from collections.abc import Callable
 from typing import Final
 
+from keelfs.core import keys, numbers
 from keelfs.core.cluster.forks import APART, RESTART
 from keelfs.core.declaration import DiskUse
-from keelfs.core.entry import AllocateIds, Item, Op, Result, SkipNumbers
+from keelfs.core.entry import AllocateIds, Op, Result, SkipNumbers
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn
 from keelfs.raft.errors import ReplicationError
 
 #: A restart also skips a random share of the remaining numbers below _HORIZON. That share is at most 1/2048, so that a crash
@@ -25,32 +28,33 @@ def of_fork() -> int:
     return APART + spread()
 
 
-class Restart:
-    """Skips inode and slice numbers after a restart.
+def may_take_numbers(op: Op) -> bool:
+    """Whether an operation may take inode or slice numbers from the counters."""
+    # Any operation that can use disk space may create an inode. Even an unlink may, for a directory of the trash.
+    return type(op) is AllocateIds or op.declared.disk is not DiskUse.FREE
 
-    A server cannot distinguish its data directory from an old copy, whose next numbers may already be in use: by objects in the
-    store, or by files that programs still have open. So a server that starts with an existing state skips ahead before it
-    assigns any.
+
+class Restart:
+    """The skip of inode and slice numbers that a server's process makes once, before it assigns any.
+
+    A server cannot tell whether its state comes from an old copy of a disk, be it its own or that of the node that it joined.
+    The next numbers may then be in use already: by objects in the store, or by files that programs still have open.
     """
 
     def __init__(self) -> None:
-        self._distance = 0
-        self._is_in_flight = False
+        self.pending: SkipNumbers | None = None  # None if the skip is unnecessary or has been applied
+        self._has_led = False
 
-    def choose_distance(self, next_slice: int) -> None:
-        """Choose the distance to skip. Call it if the server starts with an existing state."""
-        self._distance = RESTART + secrets.randbelow(max((_HORIZON - next_slice) // 2048, RESTART))
+    def begin_leadership(self, txn: ReadTxn) -> None:
+        """Choose the distance at the process's first leadership, unless the state has never had a volume."""
+        if not self._has_led and txn.get(keys.NEXT_INO) is not None:
+            remaining = _HORIZON
+            with contextlib.suppress(CorruptState):
+                remaining -= numbers.counter(txn, keys.NEXT_SLICE)
+            self.pending = SkipNumbers(RESTART + secrets.randbelow(max(remaining // 2048, RESTART)))
+        self._has_led = True
 
-    def skip_before(self, op: Op, submit: Callable[[Item, Callable[[Result | ReplicationError], None]], None]) -> None:
-        """Submit SkipNumbers if `op` may take numbers, unless it is unnecessary, in flight, or already applied."""
-        if not self._distance or self._is_in_flight:
-            return
-        # Any operation that needs space may create an inode. Even an unlink does, for a directory of the trash.
-        if type(op) is AllocateIds or op.declared.disk is not DiskUse.FREE:
-            self._is_in_flight = True
-            submit(Item(0, 0, 0, SkipNumbers(self._distance)), self._answered)
-
-    def _answered(self, outcome: Result | ReplicationError) -> None:
-        self._is_in_flight = False
+    def on_result(self, outcome: Result | ReplicationError) -> None:
+        """Record the outcome of the skip. After a failure, it stays pending."""
         if isinstance(outcome, Result) and not outcome.errno:
-            self._distance = 0
+            self.pending = None

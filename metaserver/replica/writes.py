@@ -45,7 +45,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.limits.work import WORK_MAX, Work, count_list_elements
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
-from keelfs.metaserver.replica.distances import Restart
+from keelfs.metaserver.replica.distances import Restart, may_take_numbers
 from keelfs.raft.answers import settle
 from keelfs.raft.api import Replicator
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
@@ -318,10 +318,6 @@ class Writes:
         if refusal is not None and not self.is_duplicate(item.session, item.seq):
             done(refusal)
             return
-        # All volumes share the counters, so the skip goes to the very front: into the first entry of the next batch.
-        self._restart.skip_before(
-            item.op, lambda skip, skipped: self._deferred.insert(0, _QueuedOp(skip, None, skipped, volume))
-        )
         (self._deferred if overtakes else self._queue).append(_QueuedOp(item, request, done, volume))
         self._schedule()
 
@@ -451,9 +447,15 @@ class Writes:
             return
         if self._ended or self._draining or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
             return
+        skip = self._restart.pending
+        if skip is not None and any(part[0].item.op is skip for part in self._in_progress.values()):
+            return  # the log may still refuse the skip, and the next batch must then repeat it
         batch, work = self._gather()
         if not batch:
             return
+        if skip is not None and (taker := next((queued for queued in batch if may_take_numbers(queued.item.op)), None)):
+            # All volumes share the counters, so the skip must be in the batch's first entry.
+            batch.insert(0, _QueuedOp(Item(0, 0, 0, skip), None, self._restart.on_result, taker.volume))
         if not self._in_progress:
             self._progress_s = self._clock()
         entries = []

@@ -385,7 +385,7 @@ def _changes(source: OpenedArchive, replay: ArchiveReplay, data: Sequence[_Volum
         for owner in volume_data.owners.values()
         if owner is not None
     ]
-    # An earlier restore may have used slice numbers beyond this state's counter.
+    # An earlier restore may have used numbers beyond this state's counters. It has skipped as many inodes as slices.
     ahead = max(max(next_slices, default=0) - numbers.counter(replay.store, keys.NEXT_SLICE), 0)
     changes: list[ops.Op] = [ops.SkipNumbers(distances.of_fork(), is_fork=True), ops.SkipNumbers(ahead)]
     settings = backups.settings(replay.store)

@@ -230,7 +230,7 @@ class Reopening:
                 pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
             )
         except FsError as error:
-            if error.errno in (errno.ENOENT, errno.ESTALE):  # an older state may reuse the inode number for another file
+            if error.errno in (errno.ENOENT, errno.ESTALE):  # the file was deleted, or lost in a rollback
                 self._check_writers(file, -1)
             raise
         file.holds += 1

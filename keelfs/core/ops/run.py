@@ -134,7 +134,7 @@ def create_file(txn: WriteTxn, ctx: Context, op: CreateFile) -> Result:
 def _clamp_times(op: CreateFile, created_ns: int, wall_ns: int) -> CreateFile:
     """Clamp a new file's atime and mtime to `wall_ns`, because the clock may have been set back since the mount read it.
 
-    Only a time between the file's creation and its last change comes from that clock. A program has set any other, so it stays.
+    Only times between the file's creation and its last change are clamped. Others stay, because a program may have set them.
     """
     changed_ns = max(created_ns, op.ctime_ns)
     atime_ns, mtime_ns = (min(ns, wall_ns) if created_ns <= ns <= changed_ns else ns for ns in (op.atime_ns, op.mtime_ns))

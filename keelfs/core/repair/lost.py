@@ -11,6 +11,7 @@ from collections.abc import Set
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster.forks import RESTART
 from keelfs.core.data import extents
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, REGULAR, SYMLINK
@@ -27,8 +28,9 @@ _FIFO: Final = 0o1
 _SOCKET: Final = 0o14
 #: Types that can be recreated without further information; a device needs its number.
 _RECREATABLE: Final = (DIRECTORY, REGULAR, SYMLINK, _FIFO, _SOCKET)
-#: New inodes get numbers this far beyond the counter, so that clients do not reach them before the repair is applied.
-AHEAD: Final = 1 << 20
+#: New inodes get numbers this far beyond the counter, so that clients do not reach them before the repair is applied. It
+#: also avoids the numbers of lost files, if the state comes from an old disk and has not skipped them yet.
+AHEAD: Final = RESTART
 _NAMES_MAX: Final = 100
 
 

@@ -83,8 +83,8 @@ def _settings(volume: Volume) -> StateSettings:
 def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Raise the counters above every number in use.
 
-    The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices from a
-    dump have their own origin, and raise only the origin counter.
+    The inode and slice counters skip APART more numbers, because mounts may still know deleted files with higher numbers.
+    Slices from a dump have their own origin, and raise only the origin counter.
     """
     loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
     highest_origin = max((origin for load in loads for _, origin in load.origins), default=0)
@@ -110,7 +110,7 @@ def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) ->
     }
     for key, number in highest.items():
         if number >= counter(planned, key):
-            planned.put(key, codec.encode_counter(number + 1 + (APART if key == keys.NEXT_SLICE else 0)))
+            planned.put(key, codec.encode_counter(number + 1 + (APART if key in (keys.NEXT_INO, keys.NEXT_SLICE) else 0)))
     for key, _ in state.pairs(keys.COUNTER):
         if key not in keys.FIRST_NUMBER:
             planned.delete(key)

@@ -38,6 +38,7 @@ from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
+from tests.unit.metaserver.raft_nodes import grown_cluster
 
 pytestmark = pytest.mark.usefixtures("short_grace")
 
@@ -159,6 +160,16 @@ async def test_a_copy_of_a_data_directory_allocates_other_slices_and_inodes_than
     for original, copy in zip(*firsts, strict=True):
         assert min(original, copy) > forks.RESTART
         assert original != copy
+
+
+@pytest.mark.full
+async def test_a_node_that_joined_a_restarted_server_skips_numbers_when_it_leads(tmp_path: Path) -> None:
+    """The restarted server stops before its first write, so it has not skipped any."""
+    async with grown_cluster(tmp_path) as (restarted, *joined):
+        await restarted.stop()
+        await until(lambda: any(node.leads for node in joined), "a new leader")
+        first_slice, ino, _ = await numbers(next(node for node in joined if node.leads).harness)
+        assert min(first_slice, ino) > forks.RESTART
 
 
 def adopt(home: Path) -> None:

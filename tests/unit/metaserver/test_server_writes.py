@@ -85,7 +85,7 @@ async def test_changes_of_other_sessions_after_a_late_change_start_a_new_log_ent
 @pytest.mark.parametrize("op", [ops.AllocateIds(ops.INODE_IDS, 1), ops.Unlink(1, b"f", ops.ROOT)])
 async def test_the_skip_after_a_restart_precedes_the_entries_of_all_volumes(op, monkeypatch):
     monkeypatch.setattr(log_format, "encode_payload", lambda *_: b"")
-    (restart := Restart()).choose_distance(0)
+    (restart := Restart()).pending = ops.SkipNumbers(1000)
     writes = make_writes(log := SlowLog(), Clock(5), conditions=(conditions := WriteConditions()), restart=restart)
     conditions.is_late = {2}.__contains__
     writes.submit(Item(0, 0, 0, OP), None, lambda outcome: None, 8, overtakes=True)
@@ -94,6 +94,25 @@ async def test_the_skip_after_a_restart_precedes_the_entries_of_all_volumes(op, 
     await yield_to_loop()
     is_skip = [type(item.op) is ops.SkipNumbers for _, hint, _ in log.proposed for item in hint.items]
     assert is_skip == [True, False, False, False, False]
+
+
+async def test_a_skip_that_the_log_refuses_is_repeated_before_the_next_allocation(monkeypatch):
+    monkeypatch.setattr(log_format, "encode_payload", lambda *_: b"")
+    (restart := Restart()).pending = skip = ops.SkipNumbers(1000)
+    writes = make_writes(log := SlowLog(), Clock(5), entries_in_progress=4, restart=restart)
+    allocation = ops.AllocateIds(ops.INODE_IDS, 1)
+
+    async def allocate(seq):
+        writes.submit(Item(1, seq, 0, allocation), b"", lambda outcome: None, 7)
+        await yield_to_loop()
+
+    await allocate(1)
+    await allocate(2)
+    log.fail(Refused(errno.ENOSPC, "the log is full"), 0)
+    await yield_to_loop()
+    log.land(1)
+    await allocate(3)
+    assert [[item.op for item in hint.items] for _, hint, _ in log.proposed] == [[skip, allocation]] * 2 + [[allocation]]
 
 
 async def test_operations_are_batched_while_an_entry_is_in_progress():
