@@ -53,7 +53,7 @@ from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
 from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
-from keelfs.raft.errors import ReplicationError
+from keelfs.raft.errors import NotLeader, ReplicationError
 
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
@@ -148,6 +148,7 @@ class Archiver:
         self._behind_since_s = self._clock()
         self._flush_index = -1  # `flush` waits for this record, so it is uploaded without the usual pause
         self._failures = 0
+        self._has_ended = False
         self._damage_index = 0  # the last entry that encountered damage
         self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
         self._writer = secrets.token_hex(8)
@@ -279,14 +280,28 @@ class Archiver:
         await in_thread(archive.create)
         return True
 
+    def end(self) -> None:
+        """Note that the leadership has ended, so that nothing more will be archived."""
+        self._has_ended = True
+        self._news.notify_all()
+
     async def flush(self, limit_s: float | None = None) -> Timeline:
-        """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
+        """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`.
+
+        A wait without a limit raises NotLeader if the leadership ends.
+        """
         target_index = self._flush_index = self._needed_index
         failures = self._failures
+
+        def is_done() -> bool:
+            if self._archived_index >= target_index or self._failures > failures or not self.is_on:
+                return True
+            if self._has_ended and limit_s is None:
+                raise NotLeader(None)
+            return False
+
         self._news.notify_all()
-        await self._news.until(
-            lambda: self._archived_index >= target_index or self._failures > failures or not self.is_on, limit_s
-        )
+        await self._news.until(is_done, limit_s)
         if not self.owns_data():
             raise FsError(errno.EROFS, "this cluster was replaced by a mirror; ask the cluster that owns the data")
         if not self.is_on:

@@ -188,6 +188,7 @@ class LeaderState(ElectedState, WriteConditions):
     def step_down(self, ending: Ending, error: ReplicationError) -> None:
         self.downlinks.close()
         self.background.clones.tasks.cancel()
+        self.archiver.end()
         super().step_down(ending, error)
 
     async def stopped(self) -> None:

@@ -38,7 +38,7 @@ from keelfs.raft.errors import ReplicationError
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness
-from tests.kit.waiting import until
+from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.metaserver.archived import (
     KEY,
     Bucket,
@@ -607,3 +607,23 @@ async def test_a_restore_that_cannot_write_to_the_archive_fails_before_it_reads_
     with pytest.raises(ObjectStoreError, match="the store refuses"):
         await bucket.restore(tmp_path / "data")
     assert not reading.hits
+
+
+@pytest.mark.parametrize("command", [back_up, flush])
+async def test_a_command_that_waits_for_the_backups_continues_at_the_next_leader(
+    tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch, command: Any
+) -> None:
+    """Regression: it waited for the former leader's archiver, which had stopped, until its timeout of an hour."""
+    monkeypatch.setattr("keelfs.rpc.admin_client._LONG_TIMEOUT_S", DEADLINE_S)
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        former = archiver(site)
+        monkeypatch.setattr(former, "_upload", lambda *_: asyncio.Event().wait())
+        await (await site.peer()).create(b"new")
+        index = site.server.store.index_applied
+        waiting = asyncio.create_task(command(site))
+        await until(lambda: former._flush_index >= index, "the command's flush")
+        site.server._leadership._change(leading=True)
+        await waiting
+        assert archiver(site) is not former
+        assert archiver(site).has(index)
