@@ -54,13 +54,16 @@ class Site:
         """Kill a node by the PID in its lock file, which also works if a runbook command has started it."""
         os.kill(int((self.cluster.data(node) / "state/keelfs.lock").read_text().split()[0]), signal.SIGKILL)
 
-    def wait_for_alert(self, name: str, **labels: str) -> str:
-        """Wait until this alert fires and no other one is even pending. Return the text of its runbook page."""
+    def wait_for_alert(self, name: str, *, may_be_pending: str = "", **labels: str) -> str:
+        """Wait until this alert fires and no other is even pending, except `may_be_pending`. Return its runbook page."""
         expected_labels = {"alertname": name, "cluster": "main", **labels}
         alerts: list[dict[str, Any]] = []
 
         def fires_alone() -> bool:
-            alerts[:] = self.prometheus.alerts()
+            tolerated = may_be_pending, "pending"
+            alerts[:] = [
+                alert for alert in self.prometheus.alerts() if (alert["labels"]["alertname"], alert["state"]) != tolerated
+            ]
             return (
                 len(alerts) == 1 and alerts[0]["state"] == "firing" and expected_labels.items() <= alerts[0]["labels"].items()
             )
@@ -257,7 +260,7 @@ def test_a_lost_majority_fires_its_alert_and_the_runbook_resolves_it(site: Site,
     dead = sorted(site.cluster.nodes, key=lambda name: name != leader)[:count]
     for name in dead:
         site.kill(name)
-    page = site.wait_for_alert("KeelFSNoLeader")
+    page = site.wait_for_alert("KeelFSNoLeader", may_be_pending="KeelFSMirrorBehind")  # the mirror has lost its source too
     assert "quorum-at-risk.md#start-the-node" in page
     with ThreadPoolExecutor() as pool:
         list(pool.map(partial(site.must_follow, (RUNBOOK / "quorum-at-risk.md").read_text(), "Start the node by hand"), dead))
