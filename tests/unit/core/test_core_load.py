@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster.forks import APART
 from keelfs.core.data import digests, extents
 from keelfs.core.inode.inode_flags import NOATIME, TRASH, TRASHED
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner, LoadOrigin
@@ -24,6 +25,7 @@ from keelfs.core.model import (
     Inode,
     Limits,
 )
+from keelfs.core.numbers import counter
 from keelfs.core.ops import begin_load, load_nodes
 from keelfs.core.repair.plan import plan
 from keelfs.core.repair.steps import steps
@@ -170,7 +172,8 @@ def test_a_load_resumes_only_with_the_same_dump() -> None:
 @pytest.mark.parametrize("stage", ["begun", "finished", "destroyed"])
 def test_a_repair_raises_lost_counters_above_the_numbers_of_a_load(stage: str) -> None:
     world, volume = start_load()
-    expected = {key: world.txn.get(key) for key in (keys.NEXT_INO, keys.NEXT_ORIGIN)}
+    expected = {key: counter(world.txn, key) for key in (keys.NEXT_INO, keys.NEXT_ORIGIN)}
+    expected[keys.NEXT_INO] += APART
     if stage != "begun":
         del expected[keys.NEXT_INO]  # the reservation ends with the load
         assert not put(world, volume, 0, ROOT, file(chunks=[Chunk(extents=extent()), run(1, 0)])).errno
@@ -181,7 +184,7 @@ def test_a_repair_raises_lost_counters_above_the_numbers_of_a_load(stage: str) -
         world.txn.delete(key)
     for op in steps(plan(world.txn).changes):
         assert not world.serve(op).errno
-    assert {key: world.txn.get(key) for key in expected} == expected
+    assert {key: counter(world.txn, key) for key in expected} == expected
     assert invariants.check(world.txn) == []
 
 

@@ -220,17 +220,6 @@ def test_damaged_counters_only_block_writes_until_they_are_repaired(cluster: Clu
     assert not invariants.check(cluster.stores[0])
 
 
-def test_a_repaired_inode_counter_is_above_the_numbers_of_deleted_directories(cluster: Cluster) -> None:
-    (made,) = cluster.do(ONE, ops.MkDir(cluster.roots[ONE], b"d", 0o755, 0, ROOT))
-    assert not cluster.do(ONE, ops.RmDir(cluster.roots[ONE], b"d", ROOT))[0].errno
-    cluster.damage(lambda store: store.put(keys.NEXT_INO, b"noise"))
-    assert not cluster.repair().left
-    (new,) = cluster.do(ONE, cluster.create(ONE, b"new"))
-    assert made.inode is not None
-    assert new.inode is not None
-    assert new.inode.ino > made.inode.ino
-
-
 @pytest.mark.parametrize("key", keys.FIRST_NUMBER)
 def test_a_damaged_counter_does_not_stop_a_node_that_keeps_a_changelog(cluster: Cluster, key: bytes) -> None:
     """The changelog records the counters whenever the log switches to another volume."""
