@@ -17,6 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from keelfs.base import buffers
 from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ON_REQUEST
 from keelfs.client.data.data_path import StoreDataPath
@@ -24,6 +25,7 @@ from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import object_keys
 from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
+from keelfs.protos import meta_pb2 as pb
 from tests.kit.budget import Budget
 from tests.kit.client.manual_threads import ManualClock, ManualThreads, pump, read
 from tests.kit.stores.memory_store import MemoryStore
@@ -128,6 +130,14 @@ class FileMachine(RuleBasedStateMachine):
         self._flush()
         return self.loop.run_until_complete(read(self.file, offset, size, self.threads))
 
+    async def _refresh(self) -> None:
+        """Fetch the attributes through the session, as a mount does, so that the answers to earlier commits arrive first.
+
+        Attributes taken directly from the service could include an append that the file still counts as dirty.
+        """
+        response = await self.service.meta.read(pb.Request(getattr=pb.GetAttr(ino=INO)))
+        self.file.refresh(Attr(response.attr))
+
     def _settle(self) -> None:
         for task in self.flushes:
             try:
@@ -226,7 +236,7 @@ class FileMachine(RuleBasedStateMachine):
         end = self.loop.run_until_complete(other()) - size
         self.content[end : self.size + size] = b"o" * size + self.content[end : self.size]
         self.size += size
-        self.file.refresh(self.service.attr())
+        self.loop.run_until_complete(self._refresh())
 
     @rule(offset=offsets, size=lengths)
     def read(self, offset: int, size: int) -> None:
@@ -458,3 +468,14 @@ def test_an_append_displaced_by_another_client_is_readable_after_a_full_store_er
     machine.inject_error("full", times=1)
     machine.read(0, 6000)
     machine.teardown()
+
+
+def test_an_append_that_is_being_committed_counts_once_when_another_client_appends() -> None:
+    machine = FileMachine()
+    try:
+        machine.append_with_o_append([5000], fill=1, rounds=0)
+        machine.begin_flush(steps=0, jobs=0, order=None)
+        machine.another_client_appends(5)
+        assert machine.file.size == 5005
+    finally:
+        machine.teardown()
