@@ -106,7 +106,10 @@ class RecordingDriver(KernelDriver):
         self._notifier.old_acls.update(self._ctx.nodes)
 
     async def serve(self) -> None:
-        asyncio.get_running_loop().call_soon(self._receive_resent)
+        # uvloop polls the descriptor before it runs this callback. A read at that point could start the intake thread, and
+        # `_receive_resent` would then find the queue empty while that thread has a resent request. So read nothing until then.
+        asyncio.get_running_loop().call_soon(self._receive_resent, self._read)
+        self._read = lambda: None
         await super().serve()
 
     async def stop(self) -> None:
@@ -126,9 +129,9 @@ class RecordingDriver(KernelDriver):
 
     # --- requests
 
-    def _receive_resent(self) -> None:
+    def _receive_resent(self, read: Callable[[], int | None]) -> None:
         """Serve the request that FuseConnection has read, and then those that the kernel has queued again."""
-        first, read = self._connection.first, self._read
+        first = self._connection.first
 
         def read_until_empty() -> int | None:
             size = read()
