@@ -9,7 +9,7 @@ from typing import Final
 from keelfs.core import keys, numbers
 from keelfs.core.cluster.forks import APART, RESTART
 from keelfs.core.declaration import DiskUse
-from keelfs.core.entry import AllocateIds, Op, Result, SkipNumbers
+from keelfs.core.entry import AllocateIds, FinishLoad, Op, Result, SetVolume, SkipNumbers
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.raft.errors import ReplicationError
@@ -31,7 +31,10 @@ def of_fork() -> int:
 def may_take_numbers(op: Op) -> bool:
     """Whether an operation may take inode or slice numbers from the counters."""
     # Any operation that can use disk space may create an inode. Even an unlink may, for a directory of the trash.
-    return type(op) is AllocateIds or op.declared.disk is not DiskUse.FREE
+    # SetVolume and FinishLoad are allowed on a full disk, but may create the trash itself.
+    if type(op) is SetVolume:
+        return "trash_days" in op.settings_json
+    return type(op) in (AllocateIds, FinishLoad) or op.declared.disk is not DiskUse.FREE
 
 
 class Restart:

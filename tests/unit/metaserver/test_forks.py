@@ -28,7 +28,8 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.core.cluster import forks
-from keelfs.core.entry import SLICE_IDS
+from keelfs.core.entry import SLICE_IDS, SetVolume
+from keelfs.core.tree import trash
 from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
@@ -160,6 +161,18 @@ async def test_a_copy_of_a_data_directory_allocates_other_slices_and_inodes_than
     for original, copy in zip(*firsts, strict=True):
         assert min(original, copy) > forks.RESTART
         assert original != copy
+
+
+async def test_a_trash_that_is_enabled_first_after_a_restart_gets_no_number_of_a_lost_file(tmp_path: Path) -> None:
+    async with serving(tmp_path / "first", volume=False) as site:
+        await site.make_volume(trash_days=0)
+        async with site.server.resources.pressure.paused():
+            clone_disk(tmp_path / "first", tmp_path / "copy")
+        lost = ino_of(await (await site.peer()).create(b"lost"))
+    async with serving(tmp_path / "copy", volume=False) as site:
+        volume = await ask(site, lambda client: client.volume("vol"))
+        assert not (await site.server.leader_state.writes.call(SetVolume(volume.id, '{"trash_days":1}'))).errno
+        assert trash.of_volume(site.server.store, volume.id).ino > lost
 
 
 @pytest.mark.full

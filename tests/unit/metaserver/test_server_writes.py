@@ -82,7 +82,7 @@ async def test_changes_of_other_sessions_after_a_late_change_start_a_new_log_ent
     assert [seqs(hint) for _, hint, _ in log.proposed] == [[1, 2, 3], [4, 5]]
 
 
-@pytest.mark.parametrize("op", [ops.AllocateIds(ops.INODE_IDS, 1), ops.Unlink(1, b"f", ops.ROOT)])
+@pytest.mark.parametrize("op", [ops.AllocateIds(ops.INODE_IDS, 1), ops.Unlink(1, b"f", ops.ROOT), ops.FinishLoad(7, 0, 0)])
 async def test_the_skip_after_a_restart_precedes_the_entries_of_all_volumes(op, monkeypatch):
     monkeypatch.setattr(log_format, "encode_payload", lambda *_: b"")
     (restart := Restart()).pending = ops.SkipNumbers(1000)
