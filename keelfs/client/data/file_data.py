@@ -76,7 +76,9 @@ class StoredFile:
     @cached_property
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
-        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.buffer_full, self._committed_now, self.relieve)
+        writer_hooks = WriterHooks(
+            lambda: hooks.dirtied(self), hooks.buffer_full, self._committed_now, self.relieve, lambda: self._committed.size
+        )
         writer = Writer(self.ino, self._settings, self._service, uploader, budget, writer_hooks, self._log, self.parent)
         small, self._small = self._small, None
         if small is not None:
@@ -90,7 +92,7 @@ class StoredFile:
         dirty = self._writer.dirty
         if dirty.tail is None:
             return max(self._committed.size, dirty.end)
-        return self._committed.size + dirty.end - dirty.tail
+        return self._committed.size + dirty.end - dirty.tail - self._writer.maybe_committed_bytes()
 
     @property
     def version(self) -> int:

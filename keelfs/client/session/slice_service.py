@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
+from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.write_classes import WriteClasses
 from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
@@ -62,6 +63,18 @@ class MetaSliceService:
         Such a commit has `spills` set and carries its data, which is uploaded in the background (lease/packer.py).
         """
         return self._client.write_back_bytes(ino)
+
+    @property
+    def attachment(self) -> Attachment:
+        return self._client.attachment
+
+    def may_be_overtaken(self, sent_under: Attachment) -> bool:
+        """Whether a read may show an unanswered commit. `sent_under` is `attachment` at the time of the commit.
+
+        Only a single stream to the leader rules that out. Proxies and mirrors answer reads by themselves, and a commit that is
+        sent again may have taken effect long before its answer.
+        """
+        return sent_under.proxied or sent_under.at_mirror or sent_under is not self.attachment
 
     async def drained(self) -> None:
         """Wait until the data of all commits with `spills` is stored."""

@@ -9,6 +9,7 @@ import asyncio
 import errno
 import os
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -18,9 +19,8 @@ import pytest
 from keelfs.api.client import Client
 from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
-from keelfs.api.options import config_of
-from keelfs.client.attr import size_of
-from keelfs.client.operations import FATTR_MODE, FATTR_SIZE, Caller
+from keelfs.client.attr import parse, size_of
+from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
 from keelfs.core import codec, keys
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
@@ -28,26 +28,10 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of
 from tests.kit.waiting import until
+from tests.unit.metaserver.api_files import ROOT, connect, open_file, store
 from tests.unit.metaserver.archived import Bucket, ask, detach, flush
 
-ROOT = Caller(0, 0, 0)
 LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
-
-
-async def connect(site: Harness, stack: AsyncExitStack) -> Client:
-    config = await asyncio.to_thread(config_of, f"keel://{site.listen}/vol", {"insecure": True, "cache_size": 0})
-    stack.push_async_callback((client := await Client.start(config)).close)
-    return client
-
-
-async def open_file(client: Client, name: bytes, flags: int = os.O_RDWR) -> FileHandle:
-    attr, open_reply = await client.files.io.create(client.files.root, name, 0o644, 0, flags, ROOT)
-    return FileHandle(client.files, attr.ino, open_reply.fh)
-
-
-async def store(file: FileHandle, offset: int, data: bytes) -> None:
-    await file.write(offset, data)
-    await file.fsync()
 
 
 @pytest.mark.parametrize("rollback", ["restore", "promotion", pytest.param("old disk", marks=pytest.mark.full)])
@@ -342,3 +326,29 @@ async def test_an_overtaken_answer_is_preferred_to_the_attributes_of_an_ended_se
         await until(lambda: cache.files[file.ino].opens == 2, "the reopening")
         cache.attrs.drop(file.ino)
         assert size_of(cache.learn(empty, tick)) == 4
+
+
+async def test_an_append_whose_answer_was_lost_counts_once_in_the_size(
+    tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as stack:
+        client = await connect(site, stack)
+        file = await open_file(client, b"log", os.O_RDWR | os.O_APPEND)
+        await store(file, 0, b"a" * 100)
+        take, stats = client.meta.session.take, []
+
+        async def size_before_answer() -> int:
+            attr = await client.top.attributes.ask_server(file.ino)
+            assert client.meta.session.unanswered, "the resent commit was answered first"
+            return size_of(attr)
+
+        def lose_answer(responses: Sequence[pb.Response], now_s: float) -> None:
+            if stats or not any(response.attr and size_of(parse(response.attr)) == 200 for response in responses):
+                take(responses, now_s)
+                return
+            client.meta.connector.reconnect("a test has lost an answer")
+            stats.append(asyncio.ensure_future(size_before_answer()))
+
+        monkeypatch.setattr(client.meta.session, "take", lose_answer)
+        await store(file, 100, b"b" * 100)
+        assert await stats[0] == 200
