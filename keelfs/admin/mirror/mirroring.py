@@ -39,7 +39,7 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.objects.object_store import store_errors
+from keelfs.objects.object_store import ObjectStoreError, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
@@ -114,6 +114,7 @@ def _title(settings: NodeSettings) -> str:
 def reuse_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStore | None:
     """Reuse a replaced source's store for its new role as a mirror of `owner`. On failure, warn and return None."""
     volumes = owner.volumes()
+    advice = f"Give it a store with: {command('mirror', 'store', 'STORE', settings.listen)}"
     if not url or any(url in store_owner.store_urls(volume) for volume in volumes):
         reason = f"the new owner uses {url}" if url else "it had no store"
     else:
@@ -123,11 +124,13 @@ def reuse_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStor
             mirror_store.take_ownership(url, _title(settings), volumes, adopt=True)
         except ClientError as error:
             reason = str(error)
+            if isinstance(error.__cause__, ObjectStoreError):  # usually the shell lacks the credentials
+                adopt = command("mirror", "store", url, settings.listen, "--adopt")
+                advice = f"Start the mirror, and once that store works, reuse it with: {adopt}"
         else:
             say(f"the mirror keeps its copy of the data in {url}")
             return OwnStore(url)
-    set_store = command("mirror", "store", "STORE", settings.listen)
-    say(f"warning: this site gets no copy of the data: {reason}. Give it a store with: {set_store}")
+    say(f"warning: this site gets no copy of the data: {reason}. {advice}")
     return None
 
 
