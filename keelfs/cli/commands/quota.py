@@ -217,7 +217,7 @@ def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_j
         if quota.kind and not request.unset and (count := user_snapshots(client.volume(quota.volume).settings_json)):
             say(
                 f"note: this quota does not count snapshots, and each user may create {count}; "
-                "set quotas on directories too, or run `keelfs volume set --user-snapshots 0`"
+                "set quotas on directories too, or run `keelfs volume set URL --user-snapshots 0`"
             )
     if as_json:
         emit_json(describe(quota))
