@@ -113,10 +113,11 @@ def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Pat
         *("speech/ckpt-3", "speech/ckpt-4", "speech/ckpt-5", "speech/train.log"),
         *("vision/ckpt-2/shard", "vision/ckpt-3/shard", "vision/ckpt-4/shard"),
     ]
-    objects = ElementTree.fromstring(outputs["bucket"]).iterfind("{*}Contents")
+    objects = ElementTree.fromstring(outputs["bucket"]).findall("{*}Contents")
     classes = {element.findtext("{*}Key"): element.findtext("{*}StorageClass") for element in objects}
     cold = {key: name for key, name in classes.items() if name != "STANDARD"}
-    assert len(cold) == 2
+    # The number of objects varies, because a slow write is flushed before its file is closed.
+    assert sum(int(element.findtext("{*}Size", "")) for element in objects if element.findtext("{*}Key") in cold) >= 8 << 20
     assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", outputs["finished"]), "GLACIER_IR")
 
 
