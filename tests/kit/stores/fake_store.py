@@ -88,7 +88,8 @@ class Call(BaseHTTPRequestHandler):
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve
 
-    def log_message(self, *_: Any) -> None: ...
+    def log_request(self, *_: Any) -> None:
+        """Log nothing. Requests that cannot be parsed are still printed, as errors."""
 
 
 class FakeStore(ThreadingHTTPServer):
