@@ -29,7 +29,7 @@ from tests.kit.real.cluster import VOLUME, Cluster, Process
 from tests.kit.real.prometheus import Prometheus, fetch, promtool
 from tests.kit.real.rule_cases import promtool_test
 from tests.kit.real.shipped import BOARD, QUERIES, ROOT, RUNBOOK, commands
-from tests.kit.real.small_disk import fill, small_disk, write_and_sync
+from tests.kit.real.small_disk import MIB, fill, small_disk, write_and_sync
 from tests.kit.real.zygote import zygote
 from tests.kit.stores.object_servers import Processes, free_port
 from tests.kit.waiting import wait_for
@@ -225,9 +225,13 @@ def test_a_dead_leader_fires_its_alert_and_the_runbook_resolves_it(site: Site) -
 
 
 def test_a_full_disk_fires_its_alert_and_the_runbook_resolves_it(site: Site) -> None:
+    """The disk is far below the node's reserve of 64 MiB, but has room for the changelog.
+
+    Without any room, the node cuts its changelog as soon as that needs another page. This has its own alert, for an hour.
+    """
     with programs(site) as errors:
         leader = site.cluster.leader()
-        fill(site.cluster.data(leader), leave=0)
+        fill(site.cluster.data(leader), leave=16 * MIB)
         page = site.wait_for_alert("KeelFSDiskFull", node=leader)
         ballast = site.cluster.data(leader) / "ballast"
         assert str(ballast) in site.must_follow(page, "Find the cause", leader)
