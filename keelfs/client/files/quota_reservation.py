@@ -135,6 +135,7 @@ class QuotaReservation:
         """
         deadline_s = self._now() + GIVE_UP_S
         backoff = Backoff(_RETRY)
+        asks_for_pool = False
         while True:
             growth = file.data.growth(offset, length)
             if growth is None:  # only the chunk map shows which bytes are overwritten, and so need no quota
@@ -147,7 +148,7 @@ class QuotaReservation:
                 deadline_s = self._now() + GIVE_UP_S
                 continue
             try:
-                pool, is_short = await self._ask(file, growth)
+                pool, is_short = await self._ask(file, 0 if asks_for_pool else growth)
             except FsError as error:
                 # EAGAIN: the leader is asking other mounts to return quota. write(2) must not pass that on, so it becomes
                 # EDQUOT if they take too long.
@@ -161,10 +162,17 @@ class QuotaReservation:
                 if not pool.number:
                     return length
                 if not is_short:
+                    asks_for_pool = False
                     continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
             if self._renewal:
                 # Retry after the renewal. The refusal may be wrong, because a commit may have been counted twice.
+                continue
+            share = self._shares.get(file.ino)
+            if not asks_for_pool and (share is None or share.pool.is_lost):
+                # A refusal does not name the file's pool. The write may still fit into that pool's unused quota, or into the
+                # file's last unit.
+                asks_for_pool = True
                 continue
             count = self._take_partial(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
@@ -186,9 +194,12 @@ class QuotaReservation:
         return low if low and self.take(file, offset, low) else 0
 
     async def _ask(self, file: OpenFile, growth: int) -> tuple[Pool, bool]:
-        """Request quota for a file's growth. Returns the pool, and whether the grant was less than needed."""
+        """Request quota for a file's growth. Returns the pool, and whether the grant was less than needed.
+
+        A request for no growth only finds the pool. No limit refuses it.
+        """
         share = self._shares.get(file.ino)
-        needed_bytes = units(growth) if share is None else share.lacks(growth) - share.pool.idle
+        needed_bytes = units(growth) if share is None or not growth else share.lacks(growth) - share.pool.idle
         wanted_bytes = needed_bytes + (share.pool.step if share is not None else STEP_MIN)
         response = await self._meta.read(
             pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=needed_bytes, wanted=wanted_bytes))

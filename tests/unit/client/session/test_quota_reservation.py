@@ -84,6 +84,24 @@ async def test_a_write_at_the_quota_limit_may_use_space_that_is_already_charged(
         await mounted.write(file, UNIT, 1)
 
 
+@pytest.mark.parametrize("first_limit", [UNIT, 10 * UNIT])
+async def test_a_mount_that_has_forgotten_a_pool_can_use_the_quota_to_its_last_byte(first_limit: int) -> None:
+    mounted = Mounted(first_limit)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, 100)
+    await mounted.close(file)
+    # Leave only the rest of the file's last unit, and what the mount has reserved.
+    limit = UNIT + mounted.reserved
+    mounted.limit(limit)
+    mounted.reservation.moved()
+    file = await mounted.open(b"f")
+    assert await mounted.write(file, 100, limit) == limit - 100
+    with pytest.raises(FsError, match="EDQUOT"):
+        await mounted.write(file, limit, 1)
+    await mounted.close(file)
+    assert mounted.meta.path(b"f").size == limit
+
+
 async def test_a_directory_without_a_limit_needs_one_reservation_request() -> None:
     mounted = Mounted(None)
     for name in (b"f", b"g", b"h"):
