@@ -440,7 +440,7 @@ async def _open_program(ctx: RouteContext, ino: int, opening: Opened | Awaitable
 
 
 def _read(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return ctx.operations.io.read(ino, r.fh, r.offset, r.size)
+    return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags)
 
 
 def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
@@ -517,11 +517,11 @@ def _opendir(ctx: RouteContext, ino: int, r: codec.Open, caller: Caller) -> Any:
 
 
 def _readdir(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return ctx.operations.listings.readdir(ino, r.fh, r.offset, plus=False)
+    return ctx.operations.listings.readdir(ino, r.fh, r.offset, plus=False, flags=r.flags)
 
 
 def _readdirplus(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return ctx.operations.listings.readdir(ino, r.fh, r.offset, plus=True)
+    return ctx.operations.listings.readdir(ino, r.fh, r.offset, plus=True, flags=r.flags)
 
 
 def _releasedir(ctx: RouteContext, ino: int, r: codec.Release, caller: Caller) -> Any:

@@ -124,12 +124,14 @@ class PassthroughCalls(OperationsWrapper):
 
     # data
 
-    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+    def read(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+    ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         copy = self._in_use.get(ino)
         if copy is not None and self._handles.backing(ino):
             return self._read_copy(copy, fh, offset, size)
         self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
-        return self._inner.io.read(ino, fh, offset, size)
+        return self._inner.io.read(ino, fh, offset, size, flags)
 
     async def _read_copy(self, copy: LocalCopy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         """Read from the copy if it has caught up, because only the copy has what was written through mappings."""
@@ -246,8 +248,10 @@ class PassthroughCalls(OperationsWrapper):
             await asyncio.wait([copy.schedule_round()], timeout=_ATTRIBUTES_S)
         return attr
 
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
-        answer = self._inner.listings.readdir(ino, fh, cookie, plus=plus)
+    def readdir(
+        self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0
+    ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        answer = self._inner.listings.readdir(ino, fh, cookie, plus=plus, flags=flags)
         return self._finish_listing(answer) if plus and self._in_use else answer
 
     async def _finish_listing(self, answer: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:

@@ -208,7 +208,11 @@ class IoOperations(Protocol):
         """Create and open a file without a name (O_TMPFILE)."""
 
     def open(self, ino: int, flags: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
-    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]: ...
+    def read(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+    ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them."""
+
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything."""
 
@@ -244,8 +248,13 @@ class ListingOperations(Protocol):
     """Implemented in files/listings.py. A listing starts after `cookie`; "." and ".." are entries with the cookies 1 and 2."""
 
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
-        """Return some entries after `cookie`, at least one unless at the end. The driver uses as many as fit."""
+    def readdir(
+        self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0
+    ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        """Return some entries after `cookie`, at least one unless at the end. The driver uses as many as fit.
+
+        `flags` are the descriptor's O_* flags.
+        """
 
     def releasedir(self, ino: int, fh: int) -> None: ...
 

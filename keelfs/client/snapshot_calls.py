@@ -112,7 +112,9 @@ class SnapshotCalls(OperationsWrapper):
 
     # files
 
-    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+    def read(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+    ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         self._files.times.note_use(ino, is_cached=True)
         return self._with_file(ino, lambda data: data.read(offset, size))
 
@@ -148,7 +150,7 @@ class SnapshotCalls(OperationsWrapper):
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
         return self._note_use_if_empty(await result_of(self._files.names.lookup(parent, name, caller)))
 
-    async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
+    async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0) -> Sequence[DirItem]:
         """List a directory.
 
         Each reader gets its own internal handle. If the directory is too large to cache, that handle holds the reader's current

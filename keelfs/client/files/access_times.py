@@ -4,8 +4,8 @@ Every read counts for the use map (used_files.py). The rest of this text is abou
 
 Under `relatime` a read counts when the access time is not later than the last change, or is a day old, as in Linux. Under
 `strictatime` the first read of every open counts. Reads do not count under `noatime`, on a read-only mount, in snapshots, and
-for files with the noatime flag (chattr +A). Programs on this mount see the new time at once, because the cached attributes are
-updated. Other mounts see it when they ask again.
+for files with the noatime flag (chattr +A) or descriptors with O_NOATIME. Programs on this mount see the new time at once,
+because the cached attributes are updated. Other mounts see it when they ask again.
 
 The mount does not see reads that the kernel serves from its page cache. So it counts the first READ after an open. If the
 kernel has kept the file's pages, it counts the open itself, even if the program then reads nothing.

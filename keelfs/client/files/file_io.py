@@ -219,8 +219,8 @@ class FileIo:
         times = self._times
         if flags & os.O_ACCMODE != os.O_WRONLY:
             times.note_reader(file)
-        if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
-            if keeps_pages and size_of(attr):
+        if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and times.due(attr):
+            if keeps_pages and size_of(attr) and not flags & os.O_NOATIME:
                 times.note_implied_read(ino)
             else:
                 file.atime_due = True
@@ -247,12 +247,14 @@ class FileIo:
             file.atime_due = False
             self._times.note_implied_read(ino)
 
-    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+    def read(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+    ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
         if file is None or file.stale or not file.is_read:
-            return self._read(ino, fh, offset, size)
+            return self._read(ino, fh, offset, size, flags)
         if file.atime_due:
-            self._first_read(file)
+            self._count_read(file, fh, flags)
         file.has_pages = True
         if (
             file.loaded_data is None
@@ -270,15 +272,18 @@ class FileIo:
                 return (contents,)
         return file.data.read(offset, size)
 
-    def _first_read(self, file: OpenFile) -> None:
-        file.atime_due = False
-        self._times.note(file.ino)
+    def _count_read(self, file: OpenFile, fh: int, flags: int | None) -> None:
+        """Update the access time, unless the descriptor has O_NOATIME. Without `flags`, those of its open count."""
+        current_flags = flags_of(fh) if flags is None else flags
+        if not current_flags & os.O_NOATIME:
+            file.atime_due = False
+            self._times.note(file.ino)
 
-    async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+    async def _read(self, ino: int, fh: int, offset: int, size: int, flags: int | None) -> Sequence[Buffer]:
         file = await self._table.current(ino, fh)
         self._times.note_reader(file)  # the file may have been opened before a takeover
         if file.atime_due:
-            self._first_read(file)
+            self._count_read(file, fh, flags)
         file.has_pages = True
         return await result_of(file.data.read(offset, size))
 
@@ -485,7 +490,7 @@ class FileIo:
                 self._handles.require_unfenced(fh2)
                 _, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
                 count = response.bytes_done
-        if count:
+        if count and not flags_of(fh) & os.O_NOATIME:
             self._times.note_implied_read_if_due(ino)
         await self._cache.visible(ino2)
         return count

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -141,7 +142,9 @@ class Listings:
             if not handle.fills.handles:
                 self._closed.put(ino, self._in_kernel.pop(ino))
 
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+    def readdir(
+        self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0
+    ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
         handle = self._handles.dirs.get(fh)
         if handle is None:
             handle = self._handles.dirs[fh] = DirHandle(ino)
@@ -153,7 +156,7 @@ class Listings:
             if not cookie and (attr := self._attrs.get(ino)) is not None:
                 handle.fills.version = attr.version
                 handle.fills.until_s = self._clock() + self._entry_ttl_s
-        if not cookie and self._times.counts_listings:
+        if not cookie and self._times.counts_listings and not flags & os.O_NOATIME:
             self._times.note_if_due(ino)
         directory = handle.window or self._dirs.at(ino)
         directory.used = True

@@ -26,7 +26,8 @@ from keelfs.client.operations import FIXED_FL, DirItem
 from keelfs.objects.slices import ChunkMap
 
 _ACCMODE: Final = 3
-_FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16))  # flags of open(2), and their bits
+#: Flags of open(2), and their bits.
+_FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16), (os.O_NOATIME, 128))
 _FLAG_BITS: Final = 8
 
 

@@ -248,8 +248,8 @@ class _Direct:
         self._routed.walks.note(caller.pid, self._top)
         return self._opendir(ino, caller)
 
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        listing = self._readdir(ino, fh, cookie, plus=plus)
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0) -> Any:
+        listing = self._readdir(ino, fh, cookie, plus=plus, flags=flags)
         return self._routed.show_items(self._top, listing) if isinstance(listing, Sequence) else self._listed(listing)
 
     async def _listed(self, listing: Awaitable[Sequence[DirItem]]) -> Sequence[DirItem]:
@@ -445,8 +445,8 @@ class _Routed:
             route[1].files.cache.handles.dirs.setdefault(fh, DirHandle(route[2]))  # the handle keeps the volume open
         return route
 
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        return self.call_on_directory("readdir", self.show_items, ino, fh, cookie, plus=plus)
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0) -> Any:
+        return self.call_on_directory("readdir", self.show_items, ino, fh, cookie, plus=plus, flags=flags)
 
     def releasedir(self, ino: int, fh: int) -> None:
         _, client, ino = self._directories.pop(fh, (self.volumes.top, self._top, ino))

@@ -289,7 +289,9 @@ class ToyFilesystem:
         self.open_files += 1
         return Opened(ino, keep_cache=self.keep_cache, direct_io=self.direct_io)
 
-    def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+    def read(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+    ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         node = self.node(ino)
         if self.null_io:
             return [ZEROS[: max(0, min(size, node.size - offset))]]
@@ -384,7 +386,7 @@ class ToyFilesystem:
         self.open_files += 1
         return Opened(ino)
 
-    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool, flags: int = 0) -> Sequence[DirItem]:
         self.calls.append(("readdir", plus))
         node = self.node(ino)
         items = [DirItem(b".", ino, 4, 1, None), DirItem(b"..", node.parent, 4, 2, None)][cookie:]
