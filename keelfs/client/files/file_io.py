@@ -460,6 +460,15 @@ class FileIo:
                     break
                 change.offset += response.bytes_done
                 change.length -= response.bytes_done
+        await self._finish_range(ino, fh)
+
+    async def _finish_range(self, ino: int, fh: int) -> None:
+        """Wait until a change of a range is visible and, if the handle has O_SYNC or O_DSYNC, durable.
+
+        Unlike after a write, the kernel sends no fsync. The flags of the open are exact, because F_SETFL cannot change these.
+        """
+        if flags_of(fh) & os.O_DSYNC and (settled := self._meta.settled(ino)) is not None:
+            await settled
         await self._cache.visible(ino)
 
     async def copy_range(
@@ -492,7 +501,7 @@ class FileIo:
                 count = response.bytes_done
         if count and not flags_of(fh) & os.O_NOATIME:
             self._times.note_implied_read_if_due(ino)
-        await self._cache.visible(ino2)
+        await self._finish_range(ino2, fh2)
         return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
