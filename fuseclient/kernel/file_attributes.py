@@ -1,8 +1,9 @@
 """Translates the ioctls for inode flags: those of ioctl_iflags(2), and FS_IOC_FSGETXATTR.
 
 The kernel turns these ioctls, and file_getattr(2), into a FUSE ioctl with buffers of a fixed size. Before that, it checks that
-the caller owns the file and, to change immutable or append-only, has CAP_LINUX_IMMUTABLE. But it checks nothing if a 64-bit
-program uses the 32-bit numbers. So `Operations.setflags` checks every caller. All other ioctls fail with ENOTTY.
+the caller owns the file and, to change immutable or append-only, has CAP_LINUX_IMMUTABLE. But its cached owner may be
+outdated, and before Linux 5.13 it checks nothing. So `Operations.setflags` checks every caller. All other ioctls fail with
+ENOTTY.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from keelfs.fuseclient.kernel.codec import Ioctl
 # The ioctls of 64-bit and 32-bit programs: the argument is a long or an int, but only 32 bits matter in either case.
 _GETFLAGS: Final = (0x80086601, 0x80046601)
 _SETFLAGS: Final = (0x40086602, 0x40046602)
+_ONLY_32_BIT: Final = (_GETFLAGS[1], _SETFLAGS[1])
 _FSGETXATTR: Final = 0x801C581F
 _FSSETXATTR: Final = 0x401C5820
 
@@ -30,6 +32,9 @@ _XFLAGS: Final = {0x08: IMMUTABLE_FL, 0x10: APPEND_FL, 0x20: SYNC_FL, 0x40: NOAT
 
 def call(operations: Operations, ino: int, request: Ioctl, caller: Caller) -> Any:
     """Execute an ioctl. Returns the inode's flags, or an awaitable."""
+    # If a 64-bit program uses the 32-bit numbers, the kernel checks nothing, not even that the mount is writable.
+    if request.cmd in _ONLY_32_BIT and not request.flags & p.IOCTL_32BIT:
+        raise FsError(errno.ENOTTY)
     if request.cmd in _GETFLAGS or request.cmd == _FSGETXATTR:
         return operations.attributes.getflags(ino)
     if request.cmd in _SETFLAGS:

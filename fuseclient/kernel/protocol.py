@@ -138,6 +138,7 @@ FSYNC_FDATASYNC: Final = 1 << 0
 EXPIRE_ONLY: Final = 1 << 0
 SETXATTR_ACL_KILL_SGID: Final = 1 << 0
 LK_FLOCK: Final = 1 << 0
+IOCTL_32BIT: Final = 1 << 3
 
 # statx: fields in the reply
 STATX_BASIC_STATS: Final = 0x7FF

@@ -304,7 +304,7 @@ class Attributes:
         if flags & ~KNOWN_FL:
             raise FsError(errno.EOPNOTSUPP)
         attr = self._attrs.get(ino) or await self.ask_server(ino)
-        # The kernel has checked this for chattr(1), but not for a 64-bit program that uses the ioctl of a 32-bit one.
+        # The kernel checks this only since Linux 5.13, and against its cached owner.
         if caller.uid != attr.fields.uid and not is_capable(caller, CAP_FOWNER):
             raise FsError(errno.EPERM)
         if (flags ^ inode_flags_of(attr)) & FIXED_FL and not is_capable(caller, CAP_LINUX_IMMUTABLE):

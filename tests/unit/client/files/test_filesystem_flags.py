@@ -47,6 +47,12 @@ async def test_changing_the_immutable_or_append_flag_requires_privileges(fs: Fil
     assert await fs.attributes.setflags(ino, APPEND_FL | NODUMP_FL, OWNER) == APPEND_FL | NODUMP_FL
 
 
+async def test_only_the_owner_may_change_the_flags(fs: FileSystem) -> None:
+    """Before Linux 5.13, the kernel does not check this."""
+    ino, _ = await create_file(fs)
+    assert await refusal(fs.attributes.setflags(ino, NODUMP_FL, OWNER._replace(uid=1001))) == errno.EPERM
+
+
 async def test_buffered_writes_are_committed_before_a_file_becomes_immutable(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create_file(fs)
     fs.io.write(ino, fh, 0, memoryview(b"before"), False)

@@ -193,6 +193,8 @@ async def test_a_malformed_frame_is_counted_and_the_next_request_is_served(kerne
         (Opcode.READ, b"short", errno.EIO),
         (Opcode.IOCTL, bytes(32), errno.ENOTTY),
         (Opcode.IOCTL, protocol.IOCTL_IN.pack(0, 0, 0x40086602, 0, 2, 0) + b"ab", errno.EINVAL),
+        (Opcode.IOCTL, protocol.IOCTL_IN.pack(0, protocol.IOCTL_32BIT, 0x40046602, 0, 2, 0) + b"ab", errno.EINVAL),
+        (Opcode.IOCTL, protocol.IOCTL_IN.pack(0, 0, 0x40046602, 0, 4, 0) + bytes(4), errno.ENOTTY),
         (Opcode.IOCTL, protocol.IOCTL_IN.pack(0, 0, 0x401C5820, 0, 28, 0) + b"\xff" * 28, errno.EOPNOTSUPP),
         (Opcode.SETLK, bytes(40), errno.EIO),
         (Opcode.COPY_FILE_RANGE, bytes(55), errno.EIO),
