@@ -7,8 +7,8 @@ names on such a mount, so that every lookup is checked (mount.py).
     root    root is mapped. The kernel checks all other users (default_permissions), and lets root through to us.
     all     every user is mapped. The kernel checks nothing, because the permissions of the original caller do not matter.
 
-An open descriptor keeps its rights: reads, writes and ftruncate are not checked again. But a write by a mapped caller clears
-set-id bits, even if the kernel saw a write by root.
+An open descriptor keeps its rights: reads, writes and ftruncate are not checked again. But every write clears set-id bits.
+The kernel exempts root, who is mapped here, and a handle does not show who writes through it.
 """
 
 from __future__ import annotations
@@ -73,7 +73,6 @@ class SquashedCalls(OperationsWrapper):
         self._cache = files.cache
         self._maps = squash.maps
         self._anon = squash.anon
-        self._mapped_handles: set[int] = set()  # handles that a mapped caller opened
         # Calls that this class does not override only need their caller replaced.
         for name in WITH_CALLER - vars(SquashedCalls).keys():
             setattr(self, name, self._for_mapped(member(files, name)))
@@ -116,28 +115,8 @@ class SquashedCalls(OperationsWrapper):
 
     # files
 
-    async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._files.io.create(parent, name, mode, umask, flags, self._map(caller))
-        return attr, self._opened(opened, caller)
-
-    async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
-        attr, opened = await self._files.io.tmpfile(parent, mode, umask, flags, self._map(caller))
-        return attr, self._opened(opened, caller)
-
-    async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        return self._opened(await self._files.io.open(ino, flags, self._map(caller)), caller)
-
-    def _opened(self, opened: Opened, caller: Caller) -> Opened:
-        if self._maps(caller):
-            self._mapped_handles.add(opened.fh)
-        return opened
-
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        return self._files.io.write(ino, fh, offset, data, kill_priv or fh in self._mapped_handles)
-
-    def release(self, ino: int, fh: int) -> None:
-        self._mapped_handles.discard(fh)
-        self._files.locks.release(ino, fh)
+        return self._files.io.write(ino, fh, offset, data, True)
 
     # attributes
 

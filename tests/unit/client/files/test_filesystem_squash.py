@@ -120,4 +120,14 @@ async def test_squashed_writes_to_an_open_file_skip_checks_but_clear_setuid(meta
     await answer(fs.io.fallocate(ino, opened.fh, 0, 100, 0, SUPERUSER))
     assert not meta.inode(ino).mode & 0o4000
     fs.locks.release(ino, opened.fh)
-    assert not fs._mapped_handles
+
+
+async def test_squashed_writes_clear_setuid_through_a_handle_from_before_a_takeover(meta: LocalMeta) -> None:
+    files = FileSystem(meta, data_path(meta))
+    ino = meta.path(b"f").ino
+    chmod(meta, ino, 0o4666)
+    opened = await answer(SquashedCalls(files, Squash("root")).io.open(ino, os.O_WRONLY, SUPERUSER))
+    successor = SquashedCalls(files, Squash("root"))
+    await answer(successor.io.write(ino, opened.fh, 0, memoryview(b"x"), False))
+    await answer(successor.locks.flush(ino, opened.fh, 0))
+    assert not meta.inode(ino).mode & 0o4000
