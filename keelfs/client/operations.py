@@ -239,7 +239,10 @@ class LockOperations(Protocol):
         """Release a handle. Never fails and never waits: remaining work is done in the background."""
 
     def getlk(self, ino: int, fh: int, lock: LockRange) -> Awaitable[LockRange]:
-        """Return the conflicting lock, or the given one with F_UNLCK if there is no conflict."""
+        """Return the conflicting lock, or the given one with F_UNLCK if there is no conflict.
+
+        If the given type is F_UNLCK, look for a lock of the same owner instead.
+        """
 
     def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None: ...
 

@@ -23,7 +23,7 @@ from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_mutable, req
 from keelfs.core.inode.permission import EXEC, READ, WRITE, access_denied, allowed, require
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lock import lock_table
-from keelfs.core.lock.locks import Lock
+from keelfs.core.lock.locks import F_UNLCK, Lock
 from keelfs.core.model import (
     CHUNK_BYTES,
     DIRECTORY_TYPE,
@@ -479,8 +479,12 @@ def _skip_damaged(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes,
 
 
 def conflicting_lock(txn: ReadTxn, ino: int, kind: int, request: Lock) -> Lock | None:
-    """Return the lowest lock that blocks `request`, as fcntl(F_GETLK) does, or None if the request would be granted."""
-    return next(lock_table.load(txn, ino, kind).blockers(request), None)
+    """Return the lowest lock that blocks `request`, as fcntl(F_GETLK) does, or None if the request would be granted.
+
+    A request with F_UNLCK asks for the owner's own lowest lock in the range, as with F_OFD_GETLK.
+    """
+    locks = lock_table.load(txn, ino, kind)
+    return locks.own_lock(request) if request.type == F_UNLCK else next(locks.blockers(request), None)
 
 
 def waits_for_lock(txn: ReadTxn, session: int, seq: int) -> bool:

@@ -341,6 +341,13 @@ class StoredLocks:
         overlapping = map(held.__getitem__, held.overlapping(request.first, request.last, start, stop))
         return (lock for lock in overlapping if lock.blocks(request))
 
+    def own_lock(self, request: Lock) -> Lock | None:
+        """Return the lowest lock that the owner of `request` holds in its range, or None."""
+        held = self.held
+        indexes = held.find(*request.full_owner, below=bisect_right(held, request.last, key=_first))
+        overlapping = takewhile(lambda lock: lock.last >= request.first, map(held.__getitem__, indexes))
+        return min(overlapping, key=_first, default=None)
+
     def set(self, request: Lock) -> list[Lock]:
         """Acquire, change or release a lock, like LockSet.set. Return the ranges that were released or downgraded."""
         held = self.held

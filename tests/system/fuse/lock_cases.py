@@ -157,6 +157,7 @@ DEADLOCKS = [
 
 #: The kernel reports different PIDs if an open file description holds or queries the lock; see docs/reference/filesystem.md.
 OFD = [
+    "A set w 0 10 o; A set r 20 5 o; A get u 5 1 o; A get u 10 10 o; A get u 15 0 o; B get u 0 0 o",  # asks for its own locks
     "A set w 0 10 o; B set w 5 1; B set w 5 1 o; B set w 10 1 o; A set w 10 1",
     "A set w 0 10 o; A set w 0 10; A set u 0 10 o; A set w 0 10",
     "A set w 0 10; A set r 0 1 o; A set u 0 0; A set r 0 1 o; B set r 0 1; B set w 0 1",

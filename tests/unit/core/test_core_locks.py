@@ -360,6 +360,18 @@ def test_a_lock_query_returns_the_conflicting_lock() -> None:
     assert reads.conflicting_lock(world.txn, world.file, LOCK_FLOCK, query) is None
 
 
+@pytest.mark.parametrize(
+    ("owner", "first", "last", "found"),
+    [(1, 0, LAST, 10), (1, 19, 30, 10), (1, 20, 30, 30), (1, 20, 29, None), (2, 0, LAST, None)],
+)
+def test_a_lock_query_with_f_unlck_returns_the_owners_own_lock(owner: int, first: int, last: int, found: int | None) -> None:
+    world = LockWorld()
+    world.lock(world.session, 1, F_WRLCK, 10, 19)
+    world.lock(world.session, 1, F_RDLCK, 30, 39)
+    lock = reads.conflicting_lock(world.txn, world.file, LOCK_RECORD, Lock(world.session, owner, F_UNLCK, first, last, 0))
+    assert (lock and lock.first) == found
+
+
 # --- deadlocks
 
 
