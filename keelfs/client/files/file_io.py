@@ -64,7 +64,12 @@ class FileIo:
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         tick = self._attrs.tick
-        attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
+        try:
+            attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
+        except FsError as error:
+            if error.errno == errno.ELOOP and self._cache.kernel is not None:
+                raise FsError(errno.ESTALE, "the name has just become a symbolic link, which the kernel must follow") from error
+            raise
         file = self._table.opening(attr)
         file.holds += 1
         # If an invalidation overtook the answer, the file was not open yet and could not be marked as stale. So mark it now.
@@ -83,6 +88,8 @@ class FileIo:
 
     async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
         """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
+        if self._cache.kernel is not None and _needs_kernels_open(attr, flags, caller):
+            raise FsError(errno.ESTALE, "the name has just been taken, so the kernel must look it up again")
         if not stat.S_ISREG(mode_of(attr)):
             raise FsError(errno.EACCES)
         self._require_mode(attr, flags)
@@ -543,6 +550,18 @@ class FileIo:
         file = await self._table.current(ino, fh)
         position = file.data.seek(offset, whence)
         return position if isinstance(position, int) else await position
+
+
+def _needs_kernels_open(attr: Attr, flags: int, caller: Caller) -> bool:
+    """Return whether a create that has found this file must leave the open to the kernel, which retries after ESTALE."""
+    mode = mode_of(attr)
+    if not stat.S_ISREG(mode):
+        return True
+    # O_NOATIME on another user's file takes a capability, which the mount may be unable to see.
+    if flags & os.O_NOATIME and caller.uid != attr.fields.uid:
+        return True
+    # Before Linux 5.11 and with pyfuse3, a create does not say that its truncation must clear the set-id bits.
+    return flags & (os.O_TRUNC | OPEN_KILL_PRIV) == os.O_TRUNC and bool(mode & (stat.S_ISUID | stat.S_ISGID))
 
 
 @lru_cache(256)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 
 import pytest
 
@@ -10,9 +12,9 @@ from keelfs.base.errors import FsError
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import APPEND_FL
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.client.kernel_calls import answer, at_once, lookup, make
+from tests.kit.client.kernel_calls import answer, at_once, lookup, make, refusal
 from tests.kit.client.local_meta import ROOT, LocalMeta
-from tests.kit.client.local_mount import USER, mount
+from tests.kit.client.local_mount import USER, Kernel, mount
 
 
 async def test_a_create_in_a_locally_created_directory_sends_one_request(fs: FileSystem, meta: LocalMeta) -> None:
@@ -174,6 +176,23 @@ async def test_create_that_finds_a_file_checks_its_permissions_and_truncates(fs:
     assert attr.fields.size == 0
     assert not meta.content(ino)
     fs.locks.release(attr.ino, opened.fh)
+    assert not meta.holds
+
+
+@pytest.mark.parametrize(
+    ("mode", "flags"),
+    [(stat.S_IFLNK, 0), (stat.S_IFIFO | 0o666, 0), (stat.S_IFREG | 0o666, os.O_NOATIME), (stat.S_IFREG | 0o4777, os.O_TRUNC)],
+    ids=["symlink", "fifo", "noatime", "set-id"],
+)
+async def test_a_create_that_loses_a_race_leaves_special_cases_to_the_kernel(meta: LocalMeta, mode: int, flags: int) -> None:
+    """Another mount takes the name between the kernel's LOOKUP and its CREATE. After ESTALE, the kernel starts again."""
+    fs = mount(meta)
+    fs.attach_kernel(Kernel())
+    if stat.S_ISLNK(mode):
+        meta.foreign(symlink=pb.SymLink(parent=ROOT, name=b"taken", target=b"elsewhere"))
+    else:
+        meta.foreign(mknod=pb.MkNod(parent=ROOT, name=b"taken", mode=mode))
+    assert await refusal(fs.io.create(ROOT, b"taken", 0o644, 0, os.O_CREAT | os.O_WRONLY | flags, USER)) == errno.ESTALE
     assert not meta.holds
 
 
