@@ -12,6 +12,12 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
   process or user for these requests.
 - Notifications that expire names: names are therefore cached for at most 1 s, and another mount waits that long for a lease.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
+- The flags of read, opendir and readdir: O_NOATIME counts only for files, and only if it was given to open(2).
+- The inode in statfs: `df` shows the limits at the mount's root, even in a directory with a tighter quota.
+- "Now" in setattr: pyfuse3 passes the client's time instead (`_may_be_touch`).
+
+The other fields that pyfuse3 hides do not matter. kernel/codec.py says why for most. Lock owners are not needed, because the
+kernel handles all locks itself. The caller's umask is not needed, because the kernel has already applied it.
 
 A request costs about four times as much CPU time as with the default driver.
 

@@ -7,6 +7,11 @@ which are too long or forbidden.
 
 Bodies may be longer than their layout, because newer kernels append fields, but never shorter. The driver refuses opcodes
 without a decoder, or handles them without a body.
+
+Each field is either read by the driver, or has a comment that begins with "unused:" and says why it does not matter. A test
+checks that. Comments also account for the bits of flags that KeelFS ignores. These opcodes get ENOSYS:
+- POLL: the kernel then reports a file as always ready, as on a local disk.
+- BMAP, SETUPMAPPING and REMOVEMAPPING: only mounts of block devices and of virtiofs send them.
 """
 
 from __future__ import annotations
@@ -30,6 +35,13 @@ class ProtocolError(ClientError):
 
 
 class Header(NamedTuple):
+    """The start of every request. `KernelDriver._receive` uses all fields.
+
+    The IDs do not name the program in requests that the kernel makes in the background, such as RELEASE and write-back.
+    Extensions are skipped, because the driver negotiates none. They would carry a new file's security label, which the mount
+    option `context` sets instead, and a supplementary group for permission checks that the kernel has already made.
+    """
+
     length: int
     opcode: int
     unique: int
@@ -63,14 +75,14 @@ class Forget(NamedTuple):
 
 class GetAttr(NamedTuple):
     getattr_flags: int
-    fh: int
+    fh: int  # all handles of a file get the same attributes
 
 
 class SetAttr(NamedTuple):
-    valid: int
+    valid: int  # every bit is used, except FATTR_LOCKOWNER
     fh: int
     size: int
-    lock_owner: int
+    lock_owner: int  # unused: only mandatory locks would need it, and all locks here are advisory
     atime: int
     mtime: int
     ctime: int
@@ -102,7 +114,7 @@ class Mkdir(NamedTuple):
 
 class Rename(NamedTuple):
     newdir: int
-    flags: int
+    flags: int  # NOREPLACE, EXCHANGE and WHITEOUT; the kernel refuses all others
     name: bytes
     newname: bytes
 
@@ -113,13 +125,29 @@ class Link(NamedTuple):
 
 
 class Open(NamedTuple):
-    """OPEN, OPENDIR."""
+    """OPEN, OPENDIR.
+
+    OPEN uses the access mode, O_TRUNC, O_APPEND, O_DIRECT, O_SYNC, O_DSYNC, O_NOATIME and FMODE_EXEC. But F_SETFL can change
+    O_APPEND, O_DIRECT and O_NOATIME without a request, so reads and writes carry their own flags. The other flags do not
+    matter:
+    - O_CREAT, O_EXCL, O_NOCTTY and O_CLOEXEC are not sent, and O_PATH causes no request.
+    - The kernel enforces O_DIRECTORY, O_NOFOLLOW and O_LARGEFILE.
+    - O_NONBLOCK and O_ASYNC have no effect on a regular file, apart from the leases of fcntl(2), which the kernel handles.
+
+    OPENDIR uses no flags. A directory is always read-only, and each READDIR says whether it has O_NOATIME.
+    """
 
     flags: int
-    open_flags: int
+    open_flags: int  # OPEN_KILL_SUIDGID is the only bit
 
 
 class Create(NamedTuple):
+    """CREATE, TMPFILE. The flags are those of Open, and O_EXCL.
+
+    O_NOFOLLOW does not matter: if the name has become a symbolic link, the kernel is made to look it up again. TMPFILE ignores
+    `open_flags` and `name`, because its file is always new and has no name.
+    """
+
     flags: int
     mode: int
     umask: int
@@ -133,9 +161,9 @@ class Read(NamedTuple):
     fh: int
     offset: int
     size: int
-    read_flags: int
-    lock_owner: int
-    flags: int
+    read_flags: int  # READ_LOCKOWNER is the only bit
+    lock_owner: int  # unused: only mandatory locks would need it
+    flags: int  # the descriptor's current flags. Only O_NOATIME matters; for O_DIRECT, see `is_direct`
 
     @property
     def is_direct(self) -> bool:
@@ -154,7 +182,7 @@ class Write(NamedTuple):
     offset: int
     size: int
     write_flags: int
-    lock_owner: int
+    lock_owner: int  # unused: only mandatory locks would need it
     flags: int
     data: memoryview
 
@@ -163,21 +191,21 @@ class Release(NamedTuple):
     """RELEASE, RELEASEDIR."""
 
     fh: int
-    flags: int
-    release_flags: int
-    lock_owner: int
+    flags: int  # unused: the descriptor's last flags; no I/O follows
+    release_flags: int  # unused: FLUSH is never set. FLOCK_UNLOCK is implied, because a release frees all locks of the handle
+    lock_owner: int  # unused: it is set only for flock, so files/locks.py records the owners of each handle itself
 
 
 class Fsync(NamedTuple):
     """FSYNC, FSYNCDIR."""
 
     fh: int
-    fsync_flags: int
+    fsync_flags: int  # FDATASYNC, the only bit, saves nothing: one commit stores both the data and the attributes
 
 
 class SetXattr(NamedTuple):
-    flags: int
-    setxattr_flags: int
+    flags: int  # XATTR_CREATE and XATTR_REPLACE; virtual attributes ignore them, because nothing is stored
+    setxattr_flags: int  # ACL_KILL_SGID is the only bit
     name: bytes
     value: bytes
 
@@ -199,7 +227,11 @@ class Flush(NamedTuple):
 
 
 class Lk(NamedTuple):
-    """GETLK, SETLK, SETLKW. `end` is the last byte of the range."""
+    """GETLK, SETLK, SETLKW. `end` is the last byte of the range.
+
+    No field tells the lock of an open file description from that of a process. They differ in `owner`, and in deadlock
+    detection (callers.py).
+    """
 
     fh: int
     owner: int
@@ -207,10 +239,12 @@ class Lk(NamedTuple):
     end: int
     type: int
     pid: int
-    lk_flags: int
+    lk_flags: int  # LK_FLOCK is the only bit
 
 
 class Access(NamedTuple):
+    """ACCESS, which the kernel sends only if it leaves permission checks to the mount (squash.py)."""
+
     mask: int
 
 
@@ -222,11 +256,15 @@ class Fallocate(NamedTuple):
     fh: int
     offset: int
     length: int
-    mode: int
+    mode: int  # KEEP_SIZE, PUNCH_HOLE and ZERO_RANGE; the kernel refuses all others
 
 
 class CopyFileRange(NamedTuple):
-    """COPY_FILE_RANGE and COPY_FILE_RANGE_64, which differ in the reply."""
+    """COPY_FILE_RANGE and COPY_FILE_RANGE_64, which differ in the reply.
+
+    The layout skips `flags`, because the system call requires them to be 0. The descriptors' flags are not sent, so O_SYNC and
+    O_NOATIME come from the handles, as does O_SYNC for FALLOCATE.
+    """
 
     fh: int
     offset: int
@@ -239,17 +277,17 @@ class CopyFileRange(NamedTuple):
 class Lseek(NamedTuple):
     fh: int
     offset: int
-    whence: int
+    whence: int  # SEEK_DATA or SEEK_HOLE; the kernel handles the others
 
 
 class Ioctl(NamedTuple):
     """IOCTL; `data` is the caller's input. The answer has exactly `out_size` bytes."""
 
-    fh: int
-    flags: int
+    fh: int  # unused: inode flags do not depend on the handle
+    flags: int  # only IOCTL_32BIT matters: directories have the same ioctls, and only CUSE can be unrestricted
     cmd: int
-    arg: int
-    in_size: int
+    arg: int  # unused: an address in the caller, from which the kernel has already copied `data`
+    in_size: int  # unused: the decoder ensures that it is the length of `data`
     out_size: int
     data: bytes
 
@@ -257,8 +295,8 @@ class Ioctl(NamedTuple):
 class Statx(NamedTuple):
     getattr_flags: int
     fh: int
-    sx_flags: int
-    sx_mask: int
+    sx_flags: int  # unused: always 0. AT_STATX_FORCE_SYNC needs nothing more, because leases keep the mount's cache current
+    sx_mask: int  # unused: the reply always has all fields that the kernel can ask for
 
 
 _make: Final = tuple.__new__  # a NamedTuple's constructors are Python functions, and take twice as long

@@ -622,19 +622,20 @@ class KernelDriver:
             log.exception("forget failed")
 
     def _on_forget(self, header: codec.Header) -> None:
-        self._forget([(header.nodeid, self._body(header, Opcode.FORGET).nlookup)])
+        request: codec.Forget = self._body(header, Opcode.FORGET)
+        self._forget([(header.nodeid, request.nlookup)])
 
     def _on_batch_forget(self, header: codec.Header) -> None:
         self._forget(codec.batch_forget(self._frame, codec.body_end(header.length, header.extension_units)))
 
     def _on_interrupt(self, header: codec.Header) -> None:
-        unique = self._body(header, Opcode.INTERRUPT).unique
-        pending = self._pending.get(unique)
+        request: codec.Interrupt = self._body(header, Opcode.INTERRUPT)
+        pending = self._pending.get(request.unique)
         # Any signal ends a wait for a lock. Other requests end early only if their caller is being killed (callers.py).
         if pending is not None and pending.route.on_signal is OnSignal.CANCELS:
             self._interrupted += 1
             pending.future.cancel()
-        self._callers.interrupted(unique)
+        self._callers.interrupted(request.unique)
 
     def _release_caller(self, unique: int, code: int) -> None:
         """Answer a pending request with an errno. Its operation keeps running, and unseen.py cleans up after it."""
