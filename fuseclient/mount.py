@@ -268,6 +268,7 @@ async def _serve_parts(
     meter = await _start_statistics(config, meta, store, data, files, set_aside, stack)
     stack.push_async_callback(files.close)
     follow_settings(meta, parts, files, sync=options.sync)
+    files.io.kernel_syncs = options.sync and config.mounts
     _warn_of_new_terms(meta)
     if worker is not None:
         await worker.recover(parts, files, config.buffer_bytes // 2)
@@ -493,7 +494,10 @@ async def _kernel_driver(
         WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
     )
     init_flags |= InitFlag.ALLOW_IDMAP if options.idmap else 0
-    driver_options = DriverOptions(wanted=int(init_flags), suid=not options.nosuid).for_buffer(config.buffer_bytes)
+    driver_options = DriverOptions(
+        wanted=int(init_flags), suid=not options.nosuid, mountpoint=bytes(config.mountpoint.absolute())
+    )
+    driver_options = driver_options.for_buffer(config.buffer_bytes)
     if isinstance(operations, SnapshotCalls):
         driver_options = driver_options.without_opens()
     if config.worker is not None:

@@ -5,13 +5,15 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
   no more permissions than the umask leaves.
 - fallocate, copy_file_range, SEEK_DATA/SEEK_HOLE, O_TMPFILE, ioctl (inode flags), statx, syncfs and locks across mounts.
 - HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes. It sends no such
-  setattr for a direct write, such as an append, and pyfuse3 does not identify the writer. So every direct write clears the
+  setattr for a direct write, and pyfuse3 does not identify the writer. So every direct write clears the
   set-id bits, even a write by root.
 - The file handle in getattr, INTERRUPT, takeover and passthrough.
 - The caller's identity in getattr and in requests on open files: `keelfs client profile` and `keelfs client log` show no
   process or user for these requests.
 - Notifications that expire names: names are therefore cached for at most 1 s, and another mount waits that long for a lease.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
+- The flags of write. A write at the end of the file is an append only if open(2) had O_APPEND, and every direct write is
+  synchronous. A write that may be either an append or the page of a mapping is refused.
 - The flags of read, opendir and readdir: O_NOATIME counts only for files, and only if it was given to open(2).
 - The inode in statfs: `df` shows the limits at the mount's root, even in a directory with a tighter quota.
 - "Now" in setattr: pyfuse3 passes the client's time instead (`_may_be_touch`).
@@ -28,6 +30,7 @@ pyfuse3 identifies a file only by its handle, but Operations also needs the inod
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import inspect
 import os
@@ -36,6 +39,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
@@ -50,11 +54,10 @@ from keelfs.client.files.permission import keeps_set_id, keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, MeterLane, MountTotals, RequestMeter
 from keelfs.core.inode.acl import ACCESS
-from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.dentries import warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
-from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.protos.attr_layout import JUNCTION
@@ -88,6 +91,7 @@ class DriverHandle(NamedTuple):
     fh: int
     is_direct: bool = False
     user: int = 0  # the uid that opened the file
+    write_flags: int = 0
 
 
 class _Handles(dict[int, DriverHandle]):
@@ -105,8 +109,29 @@ class _Handles(dict[int, DriverHandle]):
 
     def add_file(self, ino: int, file: o.Opened, flags: int) -> Any:
         is_direct = file.direct_io or bool(flags & os.O_DIRECT)
-        number: Any = self.add(DriverHandle(ino, file.fh, is_direct, USER.get()))
+        number: Any = self.add(DriverHandle(ino, file.fh, is_direct, USER.get(), _write_flags(flags, is_direct=is_direct)))
         return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
+
+
+def _write_flags(open_flags: int, *, is_direct: bool) -> int:
+    """Return the flags for all writes of a handle, because pyfuse3 hides those of each write."""
+    flags = open_flags & (os.O_APPEND | os.O_DSYNC)
+    if is_direct:
+        # Any write may have RWF_DSYNC, and the kernel sends no fsync after a direct one.
+        flags |= os.O_DIRECT | os.O_DSYNC
+    elif open_flags & os.O_ACCMODE == os.O_RDWR:
+        flags |= o.WRITE_MAY_BE_MAPPED
+    return flags
+
+
+class _SessionChannel(DeviceChannel):
+    """A channel that is created before the mount, and gets its descriptor afterwards."""
+
+    def __init__(self) -> None:
+        self._fd = -1
+
+    def connect(self) -> None:
+        super().__init__(_session_fd())
 
 
 class Adapter(pyfuse3.Operations):
@@ -129,7 +154,8 @@ class Adapter(pyfuse3.Operations):
         self._ready = ready
         self._handles = _Handles()
         self._truncations = Truncations()
-        self.notifications = KernelNotifier(_LibraryChannel(), self.nodes, None)
+        self.channel = _SessionChannel()
+        self.notifications = KernelNotifier(self.channel, self.nodes, None)
         self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
         if operations.entry_ttl_s > CACHED_S:
             warn_of_limited_lifetime("with pyfuse3")
@@ -356,12 +382,15 @@ class Adapter(pyfuse3.Operations):
         USER.set(handle.user)
         size = 0
         try:
-            size = await self._invoke("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
+            size = await self._invoke(
+                "write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct, handle.write_flags
+            )
         finally:
             # After a failed direct write, the kernel may send a truncation that must be refused (kernel/truncations.py). Record
             # the failure for any handle, because pyfuse3 does not show an O_DIRECT that was set by fcntl(2).
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
+                self._operations.io.forget_size(handle.ino)
         self._totals.written_bytes += size
         self.notifications.note_local_change(handle.ino)
         return size
@@ -440,24 +469,13 @@ def _describe_call(lane: MeterLane, began_s: float, arguments: Sequence[Any]) ->
     return lane, began_s, ino, request, uid, pid
 
 
-class _LibraryChannel:
-    """Passes notifications to libfuse.
-
-    pyfuse3 cannot invalidate a range of pages, only all pages of a file. It can drop a name, but cannot expire one.
-    """
-
-    def send(self, message: bytes) -> None:
-        body = message[p.OUT_HEADER_BYTES :]
-        if p.OUT_HEADER.unpack_from(message)[1] == p.Notify.INVAL_INODE:
-            nodeid, offset, _ = p.NOTIFY_INVAL_INODE_OUT.unpack(body)
-            pyfuse3.invalidate_inode(nodeid, offset < 0)
-        else:
-            parent: Any = p.NOTIFY_INVAL_ENTRY_OUT.unpack_from(body)[0]
-            name: Any = body[p.NOTIFY_INVAL_ENTRY_OUT.size : -1]
-            pyfuse3.invalidate_entry(parent, name)
-
-    def close(self) -> None:
-        pass
+def _session_fd() -> int:
+    """Return libfuse's descriptor of /dev/fuse. pyfuse3 does not expose it, and lacks most notifications. Raises MountError."""
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # the descriptor of this listing
+            if link.readlink() == Path("/dev/fuse"):
+                return int(link.name)
+    raise MountError("cannot find libfuse's descriptor in /proc/self/fd; mount /proc, or use --driver kernel")
 
 
 class Pyfuse3Driver:
@@ -484,6 +502,7 @@ class Pyfuse3Driver:
             pyfuse3.init(self._adapter, self.path, _libfuse_options(mount_options))
         except RuntimeError as failure:
             raise MountError(f"cannot mount on {self.path} through libfuse: {failure}; see stderr for details") from None
+        self._adapter.channel.connect()
         operations.attach_kernel(self._adapter.notifications)
 
     async def serve(self) -> None:

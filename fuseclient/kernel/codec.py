@@ -16,6 +16,7 @@ checks that. Comments also account for the bits of flags that KeelFS ignores. Th
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -183,8 +184,17 @@ class Write(NamedTuple):
     size: int
     write_flags: int
     lock_owner: int  # unused: only mandatory locks would need it
-    flags: int
+    flags: int  # the descriptor's current flags, plus O_DSYNC for RWF_DSYNC and RWF_SYNC; 0 for the pages of a mapping
     data: memoryview
+
+    @property
+    def mode(self) -> int:
+        """The flags that matter: O_APPEND, O_DSYNC, and O_DIRECT if the data bypasses the page cache (see Read.is_direct).
+
+        O_SYNC includes O_DSYNC, and needs nothing more, because one commit stores both the data and the attributes.
+        """
+        direct = os.O_DIRECT if self.write_flags & p.WRITE_LOCKOWNER else 0
+        return self.flags & (os.O_APPEND | os.O_DSYNC) | direct
 
 
 class Release(NamedTuple):

@@ -119,6 +119,7 @@ class KernelDriver:
         self._totals = self._ctx.totals
         self._last_error = (0, 0)  # the request number and the errno of the last error reply
         self._notifier = self._ctx.notifier
+        self._notifier.files.mountpoint = self._options.mountpoint
         self._old_sizes = self._notifier.ends.old_sizes
         self._invalid = self._notifier.invalid
         self._check_lease = operations.check_lease
@@ -555,6 +556,7 @@ class KernelDriver:
             # Forget the handle's failed write only after the answer. If this worker died before answering, its successor would
             # need that record to refuse the resent truncation.
             self._ctx.truncations.forget(ino, request.fh)
+            self._ctx.operations.io.forget_size(ino)
 
     def _send_error(self, unique: int, code: int) -> None:
         self._last_error = (unique, code)

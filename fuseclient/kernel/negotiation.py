@@ -56,6 +56,7 @@ class DriverOptions(NamedTuple):
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
     stop_grace_s: float = 10.0
     suid: bool = False  # set-id bits take effect on this mount
+    mountpoint: bytes = b""  # an absolute path, if known (open_inodes.py)
     wanted: int = int(WANTED)
     nodes: type[NodeTable] = NodeTable
 

@@ -33,6 +33,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, S
 from functools import partial
 from typing import Final, Protocol
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
@@ -42,6 +43,7 @@ from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.open_inodes import OpenInodes
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, prune, store_nothing
 from keelfs.protos.lease_times import CACHED_S
@@ -58,8 +60,8 @@ log = get_logger(__name__)
 class NotifyChannel(Protocol):
     """Delivers notifications to the kernel. Several threads use it."""
 
-    def send(self, message: bytes) -> None:
-        """Write a notification to the kernel. Raises OSError."""
+    def send(self, message: bytes, *data: Buffer) -> None:
+        """Write a notification to the kernel, followed by its data. Raises OSError."""
 
     def close(self) -> None: ...
 
@@ -73,8 +75,8 @@ class DeviceChannel:
     def __init__(self, fd: int) -> None:
         self._fd = os.dup(fd)
 
-    def send(self, message: bytes) -> None:
-        os.write(self._fd, message)
+    def send(self, message: bytes, *data: Buffer) -> None:
+        os.writev(self._fd, (message, *data))
 
     def close(self) -> None:
         os.close(self._fd)
@@ -169,6 +171,8 @@ class KernelNotifier:
         self.former_names = NameNotifier(self._write)
         self.gates = Gates(self._names_settled, partial(self.invalidate_inode, data=False))
         self.ends = FileEnds(self.pages)
+        self.files = OpenInodes(channel.send, self.pages, self.ends, partial(self.invalidate_entry, nodes.root))
+        self._pools = (self.pages, self._ranges, self.files.stores, self.files.barriers)
         # Recent invalidations, by which the driver detects stale answers. Includes inodes that the kernel does not have yet.
         self.invalidated: Overtakes[int] = Overtakes()
         self.invalid = InvalidInodes()
@@ -189,8 +193,8 @@ class KernelNotifier:
         """
         self._flags = p.EXPIRE_ONLY if expires_names else 0
         self._started = True
-        self.pages.start()
-        self._ranges.start()
+        for pool in self._pools:
+            pool.start()
         self.names.start()
         self.former_names.start()
 
@@ -270,7 +274,7 @@ class KernelNotifier:
             self.invalidated.mark(ino)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages into which the kernel has copied the refused part of a write.
+        """Drop the pages into which the kernel has copied a write that was refused, or that may go to another offset.
 
         Otherwise programs could read data that is not in the file. This returns when the drop has finished, or is blocked on
         the one page that the WRITE keeps locked. That page is incomplete, so it cannot be read.
@@ -475,11 +479,15 @@ class KernelNotifier:
         if self._closed:
             return
         self._closed = True
-        self.pages.close()
-        self._ranges.close()
+        for pool in self._pools:
+            pool.close()
         self.names.close()
         self.former_names.close()
-        all_threads = (*self.pages.threads, *self._ranges.threads, self.names.thread, self.former_names.thread)
+        all_threads = (
+            *(thread for pool in self._pools for thread in pool.threads),
+            self.names.thread,
+            self.former_names.thread,
+        )
         threads = [thread for thread in all_threads if thread.ident is not None]
         deadline_s = time.monotonic() + _JOIN_S
         for thread in threads:

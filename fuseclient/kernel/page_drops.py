@@ -43,6 +43,7 @@ class PageDrops:
         self._writers: dict[Hashable, int] = {}  # the native ID of the thread that writes each running drop
         self._deferred: set[Hashable] = set()
         self._changed = threading.Condition()  # held only briefly, never during a write
+        self._finished = threading.Event()  # set at the end of each drop
         self._idle = 0
         self._running = False
 
@@ -83,22 +84,26 @@ class PageDrops:
             if key not in self._writing:
                 self._wake_thread()
 
-    def wait_until_begun(self, key: Hashable, *, even_if_queued: bool = False) -> None:
+    def wait_until_begun(self, key: Hashable, *, even_if_queued: bool = False) -> bool:
         """Block until the running drop has finished, or is waiting in the kernel for a locked page.
 
         By then, the kernel has invalidated the attributes and dropped all pages before the locked page. The wait is short,
         because the writing thread only needs to be scheduled. With `even_if_queued`, also wait for a drop that has not started
-        yet.
+        yet. Returns False if the wait has failed, for example because all threads are blocked.
         """
         until_s = time.monotonic() + _BEGIN_MAX_S
         while time.monotonic() < until_s:
             with self._changed:
+                self._finished.clear()
                 thread = self._writers.get(key)
                 is_queued = even_if_queued and key in self._queued
+                if is_queued and (len(self._writing) == THREADS_MAX or not self._running):
+                    return False
             # State D is the uninterruptible wait for a page. The state is empty if it cannot be read.
             if not is_queued and (thread is None or state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", "")):
-                return
-            time.sleep(_POLL_S)
+                return True
+            self._finished.wait(_POLL_S)
+        return False
 
     def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
         """A future that completes when the kernel has dropped the inode's current pages; None if no drop is pending."""
@@ -138,6 +143,7 @@ class PageDrops:
             with self._changed:
                 del self._writing[key], self._writers[key]
                 self.busy = bool(self._queued or self._writing)
+            self._finished.set()
             complete_threadsafe(drop.waiting)
             if not is_mounted:
                 self.close()

@@ -133,6 +133,7 @@ GETATTR_FH: Final = 1 << 0
 OPEN_KILL_SUIDGID: Final = 1 << 0
 READ_LOCKOWNER: Final = 1 << 1
 WRITE_CACHE: Final = 1 << 0
+WRITE_LOCKOWNER: Final = 1 << 1
 WRITE_KILL_SUIDGID: Final = 1 << 2
 FSYNC_FDATASYNC: Final = 1 << 0
 EXPIRE_ONLY: Final = 1 << 0

@@ -309,9 +309,15 @@ def prune(nodeids: list[int]) -> bytes:
     return _notification(p.Notify.PRUNE, p.NOTIFY_PRUNE_OUT.pack(len(nodeids)) + struct.pack(f"<{len(nodeids)}Q", *nodeids))
 
 
+def store(nodeid: int, offset: int, length: int) -> bytes:
+    """Encode the beginning of a notification that puts data into the page cache. `length` bytes of data must follow."""
+    body = p.NOTIFY_STORE_OUT.pack(nodeid, offset, length)
+    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(body) + length, p.Notify.STORE, 0) + body
+
+
 def store_nothing(nodeid: int) -> bytes:
     """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
-    return _notification(p.Notify.STORE, p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0))
+    return store(nodeid, 0, 0)
 
 
 def _notification(kind: p.Notify, body: bytes) -> bytes:

@@ -75,6 +75,7 @@ class RouteContext:
         self.dentries = Dentries(self.nodes)
         self.notifier = KernelNotifier(DeviceChannel(fd), self.nodes, self.dentries)
         self.pages = self.notifier.pages
+        self.aliases = self.notifier.files.aliases
         self.gated = self.notifier.gates.closed
         self.suid = suid
         self.caches_listings = False  # set by the driver, if the kernel supports it
@@ -108,11 +109,11 @@ class RouteContext:
         return encoder
 
     def note_failure(self, ino: int, request: object) -> None:
-        """Remember a failed or short WRITE that may have been direct. Other requests are ignored.
+        """Remember a failed or short direct WRITE. Other requests are ignored.
 
         The kernel may follow such a write with a truncation, which must be refused (truncations.py).
         """
-        if isinstance(request, codec.Write) and request.flags & (os.O_DIRECT | os.O_APPEND):
+        if isinstance(request, codec.Write) and request.mode & os.O_DIRECT:
             self.truncations.write_failed(ino, request.fh)
 
     def limit_name_lifetime(self, circumstance: str) -> None:
@@ -194,6 +195,8 @@ class Route:
 def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
+    if ctx.aliases and r.name in ctx.aliases:  # this lookup only corrects the size of a file (open_inodes.py)
+        return ctx.operations.attributes.getattr(ctx.aliases[r.name], None)
     # This caller's last lookup could not drop the former name of a moved directory. The kernel then retries once, and this
     # lookup may be that retry. It must wait for the drop, or the program could get ESTALE (dentries.py).
     if ctx.moved and caller.pid in ctx.moved:
@@ -447,7 +450,7 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
-        return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv)
+        return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode)
 
 
 #: The flags of WRITEs that clear set-id bits and capabilities. Write-back from a memory mapping (WRITE_CACHE) always clears

@@ -44,10 +44,11 @@ def _linked(ctx: RouteContext, ino: int, r: codec.Link) -> None:
 
 def _changed(ctx: RouteContext, ino: int, r: object) -> None:
     ctx.notifier.invalidate_inode(ino, data=True)
+    ctx.operations.io.forget_size(ino)
 
 
 def _copied(ctx: RouteContext, ino: int, r: codec.CopyFileRange) -> None:
-    ctx.notifier.invalidate_inode(ctx.nodes.ino(r.nodeid_out), data=True)
+    _changed(ctx, ctx.nodes.ino(r.nodeid_out), r)
 
 
 _INVALIDATE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {

@@ -192,7 +192,7 @@ class RecordingDriver(KernelDriver):
         if outcome is None:
             return self._write_data(ctx, ino, request, caller)
         request.data.release()
-        return ctx.operations.resume_write(ino, request.fh, request.offset, outcome.bytes_done)
+        return ctx.operations.resume_write(ino, request.fh, request.offset, outcome.bytes_done, request.mode)
 
     def _answer_later(
         self,

@@ -192,10 +192,12 @@ class FileSystem:
             attrs.pinned.pop(ino, None)
         self.times.uses.cached.discard_all(inodes)
 
-    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return self.io.resume_write(ino, fh, count)
+    def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> Awaitable[int]:
+        return self.io.resume_write(ino, fh, offset, count, flags)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
+        if (file := self.cache.files.get(ino)) is not None:
+            file.end_call()
         storing = self.table.fsync(ino, fh, datasync)
         return self.cache.meta.settled(ino) if storing is None else self._settle(ino, storing)
 

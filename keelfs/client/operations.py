@@ -11,6 +11,7 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, Self
@@ -20,6 +21,8 @@ from keelfs.client.attr import Attr
 
 #: Set with O_TRUNC in the flags of `open` and `create` if the truncation clears the set-id bits. No O_* flag uses this bit.
 OPEN_KILL_PRIV: Final = 1 << 31
+#: In the flags of a write: the driver cannot tell it from the write-back of a mapping.
+WRITE_MAY_BE_MAPPED: Final = 1 << 30
 
 
 #: Inode flags, with the values of ioctl_iflags(2).
@@ -126,14 +129,46 @@ class LockRange(NamedTuple):
     pid: int  # 0: no process
 
 
+class KernelFiles(Protocol):
+    """Controls the kernel's state of open files. Only `reload_size` waits for a request. Sizes are in bytes.
+
+    A *barrier* waits in the kernel until the system call that has locked the inode, such as write(2), has ended.
+    """
+
+    def old_size(self, ino: int) -> int:
+        """Return the largest size that the kernel may have kept from before an invalidation, or 0."""
+
+    def forget_old_size(self, ino: int) -> None:
+        """Record that the kernel has the true size."""
+
+    def is_dropping(self, ino: int) -> bool:
+        """Whether the kernel may still have old pages."""
+
+    def raise_size(self, ino: int, size: int) -> bool:
+        """Raise the kernel's size to `size`, unless it is larger. Returns False if that may not have happened yet."""
+
+    async def reload_size(self, ino: int) -> int | None:
+        """Make the kernel ask for the size, which is slow. Returns the size that it then has, or None if that is impossible."""
+
+    def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
+        """Start a barrier. Returns a future for its end, or None if no call has locked the inode."""
+
+    def is_past_barrier(self, ino: int) -> bool:
+        """Return whether the last barrier has ended. A WRITE that has just arrived then belongs to a later call."""
+
+
 class KernelCache(Protocol):
     """Invalidates the kernel's caches; the driver implements it. Never waits for a request, and ignores unknown inodes."""
+
+    @property
+    def files(self) -> KernelFiles | None:
+        """None if the kernel is only simulated. Each write with O_APPEND is then a whole append."""
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         """Drop the attributes, and with `data` also the pages. If the file may have shrunk, pass its `old_size` in bytes."""
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages into which the kernel has copied the refused part of a write.
+        """Drop the pages into which the kernel has copied a write that was refused, or that may go to another offset.
 
         Blocks for at most 1 s, until all are dropped except a page that the write itself keeps locked.
         """
@@ -213,8 +248,17 @@ class IoOperations(Protocol):
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them."""
 
-    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything."""
+    def write(
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+    ) -> int | Awaitable[int]:
+        """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything.
+
+        `flags` are those of this write: O_APPEND, O_DSYNC, WRITE_MAY_BE_MAPPED, and O_DIRECT if it bypasses the page cache.
+        Without them, the flags of the open count.
+        """
+
+    def forget_size(self, ino: int) -> None:
+        """Record that the kernel has got an error for a request that may have changed the size nevertheless."""
 
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
         """Find the next data (SEEK_DATA) or hole (SEEK_HOLE)."""
@@ -298,7 +342,7 @@ class Operations(Protocol):
         """Called when the kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
 
     def forget(self, inodes: Sequence[int]) -> None: ...
-    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+    def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> Awaitable[int]:
         """Complete a write whose data an earlier worker has already accepted (docs/concepts/takeover.md)."""
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...

@@ -115,8 +115,10 @@ class SquashedCalls(OperationsWrapper):
 
     # files
 
-    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        return self._files.io.write(ino, fh, offset, data, True)
+    def write(
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+    ) -> int | Awaitable[int]:
+        return self._files.io.write(ino, fh, offset, data, True, flags)
 
     # attributes
 

@@ -15,7 +15,8 @@ from keelfs.objects.slices import ChunkMap
 
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
-    from keelfs.client.data.draft import DraftPiece
+    from keelfs.client.data.append_call import Appender
+from keelfs.client.data.draft import DraftPiece
 
 
 class FileData(Protocol):
@@ -62,11 +63,23 @@ class FileData(Protocol):
     def append_at(self) -> int:
         """The provisional offset for the next append. The commit places the data after anything that other mounts appended."""
 
+    @property
+    def has_overwrites(self) -> bool:
+        """Whether any dirty data was not appended."""
+
     def needs_flush_before(self, offset: int, length: int, append: bool) -> bool:
         """Whether to flush before this write, so that appended and other data are not mixed."""
 
-    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
-        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space."""
+    def write(
+        self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False, appender: Appender | None = None
+    ) -> Awaitable[None] | None:
+        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space.
+
+        An append has an `appender` if its system call may continue. Flushes then wait for the end of that call.
+        """
+
+    def end_call(self) -> None:
+        """Record that no appending system call is half done. A request that locks the inode must call this before a flush."""
 
     def growth(self, offset: int, length: int) -> int | None:
         """Return how many bytes of a range have neither committed nor dirty data.

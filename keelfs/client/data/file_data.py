@@ -24,6 +24,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.append_call import Appender
 from keelfs.client.data.committed import CommittedData
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.draft import DraftPiece
@@ -71,6 +72,7 @@ class StoredFile:
         self._settings = settings
         self._transfers = transfers
         self._budget = FileBudget(transfers.budget)
+        self._appends = 0
         self._reader: Reader | None = None  # created at the first read, because many files are only written
 
     @cached_property
@@ -145,6 +147,12 @@ class StoredFile:
         if self._log is not None:
             self._log.dated(time_ns)
 
+    @property
+    def has_overwrites(self) -> bool:
+        if self._small is not None:
+            return bool(self._small.data)
+        return not all(extent.appended for extent in self._writer.dirty.all_extents())
+
     def needs_flush_before(self, offset: int, length: int, append: bool) -> bool:
         if self._small is not None and not append:
             return False
@@ -153,12 +161,17 @@ class StoredFile:
             return dirty.tail is None and dirty.end > self._committed.size
         return dirty.tail is not None and offset + length > dirty.tail
 
-    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
+    def write(
+        self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False, appender: Appender | None = None
+    ) -> Awaitable[None] | None:
         if offset < 0 or offset + len(data) > FILE_SIZE_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
+        if append:
+            self._appends += 1
+            return self._writer.append(offset, data, kill_priv, appender)
         small, budget = self._small, self._transfers.budget
-        if small is None or append or offset != len(small.data) or self._committed.size:
-            return self._writer.write(offset, data, kill_priv, append=append)
+        if small is None or offset != len(small.data) or self._committed.size:
+            return self._writer.write(offset, data, kill_priv)
         if not 0 < len(data) < min(small.limit_bytes - offset, budget.limit_bytes - budget.used):
             return self._writer.write(offset, data, kill_priv)
         if not offset:
@@ -168,6 +181,10 @@ class StoredFile:
         small.written_ns = small.mtime_ns = now_ns = self._service.now_ns()
         small.kill_priv |= kill_priv
         return None if self._log is None else self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
+
+    def end_call(self) -> None:
+        if self._appends:
+            self._writer.end_call()
 
     def growth(self, offset: int, length: int) -> int | None:
         if self._small is not None and offset >= self.size:
@@ -261,6 +278,7 @@ class StoredFile:
         tail = self._writer.dirty.tail
         if tail is not None and size > min(tail, self._committed.size):
             # Commit appended data first, because its real offset decides how much of it survives the truncation.
+            self.end_call()
             await self.flush()
         await self._writer.cut(size)
         self._committed.cut(size)
@@ -307,6 +325,7 @@ class StoredFile:
 
     async def _seek(self, offset: int, *, want_data: bool) -> int:
         if self._is_displaced:
+            self.end_call()
             await self.flush()
         while offset < self.size:
             chunk, pos = divmod(offset, CHUNK_BYTES)

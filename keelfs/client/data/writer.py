@@ -8,6 +8,7 @@ Rules
  - Under a lease, the commit of a small file carries its data, and the journal stores it in the background.
  - Appended data is committed last, in the order of writing and as an append: the metadata service decides its offset when it
    orders the commits. If the answer to such a commit is lost, it is not repeated, because the data could be appended twice.
+   The parts of one appending system call are committed together (append_call.py).
  - Commits of one file are made one after the other, and the answer to each is always awaited. After a successful commit, its
    dirty extents and the cached chunk maps are dropped in one step. Otherwise a read could find the new bytes in neither.
  - A commit that is too much work for the metadata service is split. If a chunk has reached its limits, it is compacted first.
@@ -35,6 +36,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.blocks.memory import FileBudget
+from keelfs.client.data.append_call import AppendCall, Appender
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, UncopiedWrites
 from keelfs.client.data.uploader import Uploader, upload_failure
@@ -145,6 +147,7 @@ class Writer:
         self._failed = False
         self._commits_stopped = False
         self.has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
+        self._call: AppendCall | None = None
         self._last_attr: Attr | None = None
         self._sent_append: _SentAppend | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
@@ -156,6 +159,19 @@ class Writer:
         self._budget.take(self.dirty.write(0, 0, memoryview(small.data)))
         self._budget.give(len(small.data))
         self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
+
+    def append(self, offset: int, data: memoryview, kill_priv: bool, appender: Appender | None) -> Awaitable[None] | None:
+        """Like `write`, for an append. Pass the `appender` if the system call may continue (append_call.py)."""
+        if self._call is None and appender is not None:
+            self._call = AppendCall(self._close_extents)
+        if self._call is None:
+            return self.write(offset, data, kill_priv, append=True)
+        self._call.before_append()
+        return self._call.after_append(len(data), appender, self.write(offset, data, kill_priv, append=True))
+
+    def end_call(self) -> None:
+        if self._call is not None:
+            self._call.end()
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
         """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for buffer space."""
@@ -187,9 +203,8 @@ class Writer:
 
     async def flush(self) -> Attr | None:
         """Upload and commit all data that is dirty now. Returns the attributes of the last commit, if there was one."""
-        self._close_extents()
+        mark = self._close_extents() if self._call is None else await self._call.close_at_end()
         extents = self.dirty.closed()
-        mark = 0 if self.log is None else self.log.mark
         if not extents:
             return None
         self._retry_failed_uploads(extents)
@@ -244,11 +259,13 @@ class Writer:
 
     # uploads
 
-    def _close_extents(self) -> None:
+    def _close_extents(self) -> int:
+        """Close all dirty extents, and start their uploads. Returns the position of the write log."""
         self.dirty.close_for_write_back(self._service.write_back_bytes(self._ino))
         self.dirty.close_all()
         if self.dirty.ready:
             self._submit()
+        return 0 if self.log is None else self.log.mark
 
     def _submit(self) -> None:
         ready, self.dirty.ready = self.dirty.ready, []

@@ -5,36 +5,49 @@
 - flush, fsync, truncation, fallocate and copy_range return once the change is visible on other mounts. A synchronous write
   waits for that only with direct I/O. A write through the page cache must not wait, because it may hold a page lock, and the
   kernel follows it with an fsync anyway.
-- A write with O_WRONLY | O_APPEND bypasses the page cache. It returns once the kernel has dropped the pages that readers have
-  filled.
+- Each write has its own flags, which say whether it appends (kernel_file.py) and whether it is synchronous.
+- The kernel caches an append at its own end of the file, but the commit decides the real offset. So those pages are dropped
+  before the append is answered, which is when readers could first reach them.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
 from collections.abc import Awaitable, Sequence
-from functools import lru_cache
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, is_named, lacks_xattrs, mode_of, nlink_of, size_of
+from keelfs.client.data.append_call import STALLED_S, Appender
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
+from keelfs.client.files.kernel_file import PAGE_BYTES, may_continue
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_cache import OpenCacheEntry
-from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
+from keelfs.client.files.open_files import DIRECT_IO, Handle, OpenFile, flags_of
 from keelfs.client.files.permission import access_mask_for, enforced_cred, flags_allow, keeps_set_id, may_open
-from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
+from keelfs.client.operations import (
+    FATTR_KILL_SUIDGID,
+    FATTR_SIZE,
+    IMMUTABLE_FL,
+    OPEN_KILL_PRIV,
+    SYNC_FL,
+    WRITE_MAY_BE_MAPPED,
+    Caller,
+    Opened,
+)
 from keelfs.client.session.terms import Terms
+from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
@@ -49,6 +62,7 @@ class FileIo:
         self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
+        self.kernel_syncs = False  # the kernel knows that, and follows each write with an fsync
         self.direct_read_bytes = 0  # see FileSystemOptions
         self.terms: Terms | None = None  # the grant's restrictions; None if the grant is read-write
         self.denied = False  # the server denies all access
@@ -84,7 +98,9 @@ class FileIo:
         except BaseException:
             self._table.closed(file)
             raise
-        return file.local(attr), self._opened(file, flags, attr)
+        shown = file.local(attr)
+        self._track_created(file, shown)
+        return shown, self._opened(file, flags, attr)
 
     async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
         """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
@@ -125,6 +141,7 @@ class FileIo:
         # class.
         if not flags & os.O_EXCL:
             file.data.parent = parent
+        self._track_created(file, attr)
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
@@ -136,10 +153,11 @@ class FileIo:
             if opened is not None:
                 return opened
         elif attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
+            self._track_size(self._files[ino], attr)
             return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
-        tick = self._attrs.tick
+        tick, checked = self._attrs.tick, attr
         file, attr = await self._table.ask_open(ino, flags, caller)
         try:
             if flags & os.O_TRUNC:
@@ -149,7 +167,10 @@ class FileIo:
         except BaseException:
             self._table.closed(file)
             raise
-        return self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr)
+        if flags & os.O_ACCMODE:
+            self._track_size(file, checked)
+        return opened
 
     async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
         """Get a new watch on a file if the old watch may have ended during the open, and the kernel may have cached pages."""
@@ -221,6 +242,8 @@ class FileIo:
             self._cache.pages.put(ino, version)
         if not flags & os.O_ACCMODE and self._cache.kernel is not None:
             self._attrs.pin(ino)
+        if self._bypasses_page_cache(flags, attr):
+            flags |= DIRECT_IO
         if attr.inode_flags & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times
@@ -232,13 +255,43 @@ class FileIo:
             else:
                 file.atime_due = True
         file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(
-            self._handles.open_file(file, flags), keeps_pages, _gets_fopen_direct_io(flags) or self._reads_directly(flags, attr)
-        )
+        return Opened(self._handles.open_file(file, flags), keeps_pages, bool(flags & DIRECT_IO))
 
-    def _reads_directly(self, flags: int, attr: Attr) -> bool:
-        """Whether `--direct-reads` applies to a new handle."""
-        return 0 < self.direct_read_bytes <= size_of(attr) and not flags & os.O_ACCMODE
+    def _bypasses_page_cache(self, flags: int, attr: Attr) -> bool:
+        """Return whether a new handle gets FOPEN_DIRECT_IO.
+
+        Few do, because the kernel then ends asynchronous reads at an outdated size, and sends no fsync after synchronous
+        writes. The others rely on O_DIRECT alone.
+        """
+        if not flags & os.O_ACCMODE:
+            return 0 < self.direct_read_bytes <= size_of(attr)
+        # If only the mount knows that writes are synchronous, it must store each WRITE. So an append must arrive in one.
+        stores_each_write = (self.sync or attr.inode_flags & SYNC_FL) and not (self.kernel_syncs or flags & os.O_DSYNC)
+        if flags & os.O_APPEND and stores_each_write:
+            return True
+        # This lets direct writes be short, and run in parallel.
+        return flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
+
+    def _track_size(self, file: OpenFile, checked: Attr | None) -> None:
+        """Find the bounds of the kernel's size for a new writer, which may append at any time (kernel_file.py).
+
+        `checked` are the cached attributes from before the open, which the kernel has got for its permission check.
+        """
+        in_kernel = self._cache.kernel_file(file)
+        if in_kernel is None:
+            return
+        has_writers = file.opens - file.readers > 1
+        if in_kernel.ceiling is None and checked is not None and not has_writers:
+            in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
+        # Until the old pages are gone, a larger size would let readers see the zeros after the old end.
+        if file.opens == 1 or not in_kernel.kernel.is_dropping(file.ino):
+            in_kernel.raise_size(file.size, has_writers=has_writers)
+
+    def _track_created(self, file: OpenFile, attr: Attr) -> None:
+        """Record the size in the answer to a create, which the kernel always accepts."""
+        in_kernel = self._cache.kernel_file(file)
+        if in_kernel is not None and file.opens == 1:
+            in_kernel.note_resized(size_of(attr))
 
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
@@ -262,7 +315,7 @@ class FileIo:
             return self._read(ino, fh, offset, size, flags)
         if file.atime_due:
             self._count_read(file, fh, flags)
-        file.has_pages = True
+        file.has_pages, file.uncached_end = True, -1
         if (
             file.loaded_data is None
             and file.first_map is None
@@ -291,139 +344,209 @@ class FileIo:
         self._times.note_reader(file)  # the file may have been opened before a takeover
         if file.atime_due:
             self._count_read(file, fh, flags)
-        file.has_pages = True
+        file.has_pages, file.uncached_end = True, -1
         return await result_of(file.data.read(offset, size))
 
     # writing
 
-    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
+    def write(
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+    ) -> int | Awaitable[int]:
         """Write to a file. The fast path buffers the data immediately; `_write_slowly` handles all other cases."""
+        if flags is None:
+            flags = flags_of(fh)
         handle = self._handles.files.get(fh)
         if handle is not None:  # otherwise the handle predates a takeover, and the file must be reopened
             file, count = handle.file, len(data)
+            append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)
             is_slow = (
                 # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
                 file.fixed
                 or self.terms is not None
-                # The write must be followed by a flush, or by dropping the kernel's pages. `sync` is also set on a fenced
-                # handle, which refuses writes.
-                or handle.sync
+                or handle.fenced
+                or (append and _refusal_of_append(file, offset, count, flags) is not None)
+                # The write must be followed by a flush.
+                or (flags | handle.flags) & os.O_DSYNC
                 or self.sync
-                or (handle.only_appends and file.has_pages)
-                # The write must wait for a truncation, for the file's new size, or for a flush that separates appends from
-                # other writes.
+                # The write must wait for earlier writes, for a truncation, for the file's new size, or for a flush that
+                # separates appends from other writes.
+                or file.queued_writes
                 or file.busy
-                or (file.stale and self._can_refresh(handle))
-                or file.data.needs_flush_before(place := _write_offset(handle, offset), count, handle.append)
+                or (file.stale and self._can_refresh(append=append))
+                or file.data.needs_flush_before(place := file.data.append_at if append else offset, count, append)
                 # The write needs more quota than is reserved. This is checked last, because `take` consumes reserved quota.
                 or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
             if not is_slow:
                 try:
-                    waiting = self._put(handle, offset, data, kill_priv)
+                    waiting = self._put(file, offset, data, kill_priv, flags, append=append)
                 except FsError:
-                    self._drop_refused_pages(ino, fh, offset, count)
+                    self._drop_refused_pages(ino, offset, count, flags)
                     raise
-                return count if waiting is None else _counted(waiting, count)
-        return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
+                if waiting is not None:
+                    return _answer_after(waiting, file, offset, count)
+                file.note_extended(offset + count)
+                return count
+        return self._write_slowly(ino, fh, offset, bytes(data), kill_priv, flags)
 
-    def _drop_refused_pages(self, ino: int, fh: int, offset: int, length: int) -> None:
+    def _drop_refused_pages(self, ino: int, offset: int, length: int, flags: int) -> None:
         """Drop the pages of a write's refused range, because the kernel has already copied the data into them."""
-        if self._cache.kernel is not None and not _gets_fopen_direct_io(flags_of(fh)):
+        if self._cache.kernel is not None and not flags & os.O_DIRECT:
             self._cache.kernel.drop_written(ino, offset, length)
 
-    def _can_refresh(self, handle: Handle) -> bool:
+    def _can_refresh(self, *, append: bool) -> bool:
         """Return whether a write to a stale file should wait for its new attributes.
 
         While the service is unreachable, only appends wait. Otherwise a process that has written to a mapping could not exit,
         because the kernel first writes its pages back.
         """
-        return handle.append or self._meta.connected or self.denied
+        return append or self._meta.connected or self.denied
 
-    def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
-        file = handle.file
-        # The kernel caches the data at `offset`, but the append goes to another position.
-        if handle.append and offset != file.data.size:
-            self._cache.drop_wrong_pages(file.ino)
-        if handle.only_appends:
-            self._cache.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
-        offset = _write_offset(handle, offset)
-        waiting = file.data.write(offset, data, kill_priv, append=handle.append)
+    def _put(
+        self, file: OpenFile, offset: int, data: memoryview, kill_priv: bool, flags: int, *, append: bool
+    ) -> Awaitable[None] | None:
+        """Put a write into the buffer. Returns an awaitable if the writer must wait for buffer space."""
+        if append:
+            waiting = self._append(file, offset, data, kill_priv, flags)
+        else:
+            waiting = file.data.write(offset, data, kill_priv)
+            file.uncached_end = -1
         file.clears_set_id = file.clears_set_id or kill_priv
         file.refusal = None
         return waiting
 
-    async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
+    def _append(self, file: OpenFile, offset: int, data: memoryview, kill_priv: bool, flags: int) -> Awaitable[None] | None:
+        """Put an append into the buffer. `offset` is the end of the file as the kernel knows it."""
+        size, count, in_kernel = file.data.size, len(data), self._cache.kernel_file(file)
+        appender = None
+        if in_kernel is not None and may_continue(offset, count, flags):
+            appender = Appender(in_kernel.kernel, file.ino, lambda: file.queued_writes > 0)
+        waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender)
+        if in_kernel is not None:
+            in_kernel.note_append(offset, count, size)
+        if offset > size and self._cache.kernel is not None:  # the kernel's size will be beyond the end of the file
+            self._cache.kernel.invalidate_inode(file.ino, data=True, old_size=offset + count)
+        self._drop_appended(file, offset, count, flags)
+        return waiting
+
+    def _drop_appended(self, file: OpenFile, offset: int, count: int, flags: int) -> None:
+        """Drop the pages that an append has made wrong: the old last page, and those that the kernel has filled."""
+        kernel, end = self._cache.kernel, offset + count
+        if kernel is None or not file.is_read:
+            self._cache.pages.drop(file.ino)  # the first reader's open drops all pages
+            return
+        # The old last page is dropped separately, because a READ may have locked it. That READ gets the appended data.
+        next_page = offset + -offset % PAGE_BYTES
+        if offset < next_page and offset != file.uncached_end:
+            kernel.drop_written(file.ino, offset, 1)
+        if end - next_page >= PAGE_BYTES and not flags & os.O_DIRECT:
+            kernel.drop_written(file.ino, next_page, end - next_page)
+        file.uncached_end = end
+
+    async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int) -> int:
         count = 0
         try:
             handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
-            count, waiting = await self._accept(handle, fh, offset, data, kill_priv)
+            self._handles.require_unfenced(fh)
+            # The lock is taken only once, which keeps the parts of a direct append in order. The kernel sends them together.
+            handle.file.queued_writes += 1
+            try:
+                async with handle.file.exclusive:
+                    count, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
+            finally:
+                handle.file.queued_writes -= 1
         finally:
             if count < len(data):
-                self._drop_refused_pages(ino, fh, offset + count, len(data) - count)
+                self._drop_refused_pages(ino, offset + count, len(data) - count, flags)
         if waiting is not None:
             await waiting
-        return await self._finish_write(handle, fh, count)
+        return await self._finish_write(handle, offset, count, flags)
 
     async def _accept(
-        self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool
+        self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
     ) -> tuple[int, Awaitable[None] | None]:
-        """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for."""
-        self._handles.require_unfenced(fh)
-        file = await self._table.current(handle.file.ino, fh)
-        if file.fixed & IMMUTABLE_FL:
+        """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for.
+
+        The caller holds `file.exclusive`.
+        """
+        file, count = handle.file, len(data)
+        if file.stale:
+            await self._table.refresh(file)
+        append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)
+        if append and (refusal := _refusal_of_append(file, offset, count, flags)) is not None:
+            raise refusal
+        # The kernel does not know that a file is append-only, and so lets programs clear O_APPEND or map the file.
+        if file.fixed & IMMUTABLE_FL or (file.fixed and handle.flags & os.O_APPEND and not append):
             raise FsError(errno.EPERM)
-        count = len(data)
-        async with file.exclusive:
-            if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
-                raise self.terms.wrong_mode()
-            if file.data.needs_flush_before(_write_offset(handle, offset), count, handle.append):
-                await file.store()
-            if self._reservation.limited and count:
-                count = await self._reservation.reserve_for(file, _write_offset(handle, offset), count)
-            self._handles.require_unfenced(fh)  # the session may have ended while the write waited
-            return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
+        if self.terms is not None and (self.terms.read_only or (not append and offset < file.data.size)):
+            raise self.terms.wrong_mode()
+        if file.data.needs_flush_before(file.data.append_at if append else offset, count, append):
+            await file.store()
+        if self._reservation.limited and count:
+            # Without FOPEN_DIRECT_IO, the kernel turns a short direct write into EIO (fuse_get_res_by_io).
+            may_be_short = not flags & os.O_DIRECT or bool(handle.flags & DIRECT_IO)
+            place = file.data.append_at if append else offset
+            count = await self._reservation.reserve_for(file, place, count, may_be_short=may_be_short)
+        self._handles.require_unfenced(fh)  # the session may have ended while the write waited
+        return count, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
 
-    async def resume_write(self, ino: int, fh: int, count: int) -> int:
+    async def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> int:
         """Complete a write whose data the previous worker had already accepted before a takeover."""
-        return await self._finish_write(self._handles.files.get(fh) or await self._table.handle(ino, fh), fh, count)
+        handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
+        if flags & os.O_APPEND:
+            self._drop_appended(handle.file, offset, count, flags)
+        return await self._finish_write(handle, offset, count, flags)
 
-    async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
+    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int) -> int:
+        """Store a synchronous write, and return its length."""
         file, ino = handle.file, handle.file.ino
-        if handle.only_appends and file.has_pages:
-            await self._drop_pages(file)
-        if handle.sync or self.sync:
+        is_sync = (flags | handle.flags) & os.O_DSYNC or self.sync
+        # After its last part, the kernel sends an fsync for a synchronous append through the page cache. Storing each part
+        # would let other mounts append between them.
+        gets_fsync = file.in_kernel is not None and flags & (os.O_APPEND | os.O_DSYNC | os.O_DIRECT) == os.O_APPEND | os.O_DSYNC
+        if is_sync and not (gets_fsync and may_continue(offset, count, flags)):
+            file.end_call()
             await file.flush(handle)
             settled = self._meta.settled(ino)
             if settled is not None:
                 await settled
-            if _bypasses_page_cache(flags_of(fh)):
+            if flags & os.O_DIRECT or self._cache.kernel is None:
                 await self._cache.visible(ino)
+        file.note_extended(offset + count)
         return count
 
-    async def _drop_pages(self, file: OpenFile) -> None:
-        """Drop the kernel's pages before a direct append is answered.
-
-        The answer raises the file's size, so a reader would otherwise get the zeros of the old last page instead of the
-        appended data. A direct write holds no page lock, so it can wait for the drop.
-        """
-        file.has_pages = False
-        kernel = self._cache.kernel
-        if kernel is not None:
-            kernel.invalidate_inode(file.ino, data=True)
-            cleared = kernel.cleared([file.ino])
-            if cleared is not None:
-                await cleared
+    def forget_size(self, ino: int) -> None:
+        file = self._files.get(ino)
+        if file is not None and file.in_kernel is not None:
+            file.in_kernel.forget_size()
 
     # size
 
     async def _cut(self, file: OpenFile, flags: int, caller: Caller) -> Attr:
         """Truncate a file that is opened with O_TRUNC."""
         valid = FATTR_SIZE | FATTR_KILL_SUIDGID if flags & OPEN_KILL_PRIV else FATTR_SIZE
-        return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
+        in_kernel = self._cache.kernel_file(file)
+        has_writers = file.opens - file.readers > 1
+        # Unlike other truncations, this one does not lock the inode. Do not cut an append in two.
+        if in_kernel is not None and has_writers and (barrier := in_kernel.kernel.start_barrier(file.ino)) is not None:
+            await asyncio.wait([barrier], timeout=STALLED_S)
+        old_floor = 0 if in_kernel is None else in_kernel.floor
+        attr = await self._resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)), 0)
+        if in_kernel is not None and (has_writers or file.opens - file.readers > 1):
+            in_kernel.note_emptied(old_floor)
+        elif in_kernel is not None:
+            in_kernel.note_resized(0)
+        return attr
 
     async def resize(self, file: OpenFile, change: pb.SetAttr, fh: int = 0) -> Attr:
-        """Apply a SetAttr that changes the size. `fh` is the handle of an ftruncate(2), or 0.
+        """Apply a SetAttr that changes the size. `fh` is the handle of an ftruncate(2), or 0."""
+        attr = await self._resize(file, change, fh)
+        if file.in_kernel is not None:
+            file.in_kernel.note_resized(size_of(file.local(attr)))
+        return attr
+
+    async def _resize(self, file: OpenFile, change: pb.SetAttr, fh: int) -> Attr:
+        """Change the size of a file.
 
         Dirty data beyond the new size is dropped, so that it need not be stored. The rest is stored first, so that no later
         commit sets the times back.
@@ -468,6 +591,8 @@ class FileIo:
                 change.offset += response.bytes_done
                 change.length -= response.bytes_done
         await self._finish_range(ino, fh)
+        if not change.mode & KEEP_SIZE:
+            file.note_extended(change.offset + change.length)
 
     async def _finish_range(self, ino: int, fh: int) -> None:
         """Wait until a change of a range is visible and, if the handle has O_SYNC or O_DSYNC, durable.
@@ -494,7 +619,8 @@ class FileIo:
         count = min(length, source.data.size - offset) if source is not target and self._meta.is_leased(ino) else 0
         if 0 < count <= self._meta.write_back_bytes(ino2) - offset2:
             data = memoryview(b"".join(await result_of(source.data.read(offset, count))))
-            count = await result_of(self.write(ino2, fh2, offset2, data, kill_priv))
+            count = await result_of(self.write(ino2, fh2, offset2, data, kill_priv, 0))
+            target.end_call()
             await target.flush()
         else:
             # Check that the data is not archived. Files without a name are skipped: they are newly written parts of uploads and
@@ -509,6 +635,8 @@ class FileIo:
         if count and not flags_of(fh) & os.O_NOATIME:
             self._times.note_implied_read_if_due(ino)
         await self._finish_range(ino2, fh2)
+        if count:
+            target.note_extended(offset2 + count)
         return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
@@ -564,33 +692,24 @@ def _needs_kernels_open(attr: Attr, flags: int, caller: Caller) -> bool:
     return flags & (os.O_TRUNC | OPEN_KILL_PRIV) == os.O_TRUNC and bool(mode & (stat.S_ISUID | stat.S_ISGID))
 
 
-@lru_cache(256)
-def _bypasses_page_cache(flags: int) -> bool:
-    """Return whether a handle bypasses the page cache.
-
-    Append-only handles do, because the kernel would cache their data at an end of file that may be outdated.
-    """
-    return bool(flags & os.O_DIRECT) or only_appends(flags)
+def _is_at_end(file: OpenFile, offset: int) -> bool:
+    """Return whether a write with O_APPEND is an append. With RWF_NOAPPEND, it is not at the kernel's end of the file."""
+    return file.in_kernel is None or file.in_kernel.may_have_size(offset, file.data.size)
 
 
-def _gets_fopen_direct_io(flags: int) -> bool:
-    """Return whether a handle gets FOPEN_DIRECT_IO.
-
-    Readers rely on O_DIRECT alone, because with FOPEN_DIRECT_IO the kernel ends an asynchronous read at an outdated size.
-    Writers need FOPEN_DIRECT_IO: without it, the kernel would send all parts of a write at once, and treat a short write as an
-    error.
-    """
-    return _bypasses_page_cache(flags) and bool(flags & os.O_ACCMODE)
-
-
-def _write_offset(handle: Handle, offset: int) -> int:
-    """Return the offset of a write.
-
-    An append goes to the end of the file as this mount knows it. The kernel may still have an older size.
-    """
-    return handle.file.data.append_at if handle.append else offset
+def _refusal_of_append(file: OpenFile, offset: int, length: int, flags: int) -> FsError | None:
+    """Return the error for an append that could not be made correctly, or None."""
+    in_kernel = file.in_kernel
+    if in_kernel is None:
+        return None
+    if in_kernel.is_too_large and offset > file.data.size:
+        return FsError(errno.ESTALE, "another mount has shortened the file, so the position would be wrong; call fstat first")
+    if flags & WRITE_MAY_BE_MAPPED and in_kernel.may_be_mapped(offset, length):
+        return FsError(errno.ESTALE, "this driver cannot tell the append from the page of a mapping; open the file again")
+    return None
 
 
-async def _counted(waiting: Awaitable[None], count: int) -> int:
+async def _answer_after(waiting: Awaitable[None], file: OpenFile, offset: int, count: int) -> int:
     await waiting
+    file.note_extended(offset + count)
     return count

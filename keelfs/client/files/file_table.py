@@ -187,13 +187,10 @@ class FileTable:
         file.stale = not self._attrs.fresh(file.ino, tick)
 
     def fence(self, fh: int) -> None:
-        """Refuse all further writes through this handle.
-
-        Setting `sync` forces writes onto the slow path, which checks `fenced`.
-        """
+        """Refuse all further writes through this handle."""
         handle = self._handles.files.get(fh)
         if handle is not None:
-            handle.fenced = handle.sync = True
+            handle.fenced = True
 
     def mark_lost(self, fh: int) -> None:
         """Refuse further writes through a handle whose earlier writes may be lost. Its next flush or fsync reports the loss."""

@@ -4,7 +4,7 @@ The metadata service grants the locks. An *owner* is the process or open file de
 which owners on this mount hold locks, so that closing a file without locks sends no request.
 
  - The new holder of a lock sees what previous holders wrote: the grant carries the file's current attributes, and the kernel
-   drops older pages first. Before a lock is released, data written here is stored.
+   drops older pages and gets the new size first. Before a lock is released, data written here is stored.
  - A waiting request only occupies a place in the service's queue. The grant is pushed (LockGranted). After a lost stream the
    client asks once for each waiting lock, since its notification may have been lost.
  - close(2) releases a process's record locks on the file. The kernel sends FLUSH with the owner, and close waits for the
@@ -27,12 +27,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import data_version_of
-from keelfs.client.operations import LockRange
+from keelfs.client.operations import KernelCache, LockRange
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from keelfs.client.files.file_table import FileTable
     from keelfs.client.files.metadata_cache import MetadataCache
+    from keelfs.client.files.open_files import OpenFile
 
 F_UNLCK: Final = 2
 LOCK_RECORD: Final = 0
@@ -240,6 +241,27 @@ class Locks:
         if pages.get(attr.ino) != version:
             pages.put(attr.ino, version)
             kernel.invalidate_inode(attr.ino, data=True)
+        # The lock may be on a separate file, so all files with writers must be up to date. One that fails here fails its writes.
+        written = [file for file in self._cache.files.values() if file.opens > file.readers and file.ino != attr.ino]
+        await asyncio.gather(*(self._cache.watch_file(file.ino) for file in written if file.stale), return_exceptions=True)
+        await self._wait_for_kernel(kernel, attr.ino)
+        for file in written:
+            await self._correct_size(file)
+        locked = self._cache.files.get(attr.ino)
+        if locked is not None and not await self._correct_size(locked) and locked.in_kernel is not None:
+            locked.in_kernel.is_too_large = True
+
+    async def _correct_size(self, file: OpenFile) -> bool:
+        """Give the kernel a file's size, which it does not ask for before an append. Returns False if that is impossible."""
+        in_kernel = self._cache.kernel_file(file)
+        if in_kernel is None or not file.opens:
+            return True
+        is_lowered = await in_kernel.lower_size(file.size)
+        in_kernel.raise_size(file.size, has_writers=True)
+        return is_lowered
+
+    async def _wait_for_kernel(self, kernel: KernelCache, ino: int) -> None:
+        """Wait until the kernel has processed the pending invalidations."""
         if (settled := kernel.settled()) is None:
             return
         settling = asyncio.ensure_future(settled)
@@ -249,7 +271,7 @@ class Locks:
             settling.cancel()
         # An invalidation may be stuck behind a call in another volume whose servers are down. So after the timeout, wait only
         # for this volume's open files.
-        if not done and (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
+        if not done and (cleared := kernel.cleared([ino, *self._cache.files])) is not None:
             await cleared
 
     # releasing
@@ -299,6 +321,9 @@ class Locks:
             await asyncio.wait(closing, timeout=CLOSING_MAX_S)
 
     def _forget(self, key: Key) -> None:
+        file = self._cache.files.get(key.ino)
+        if file is not None and file.in_kernel is not None:
+            file.in_kernel.is_too_large = False
         for fh in self._held.pop(key, ()):
             keys = self._by_handle.get(fh)
             if keys is not None:

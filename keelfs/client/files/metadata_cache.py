@@ -32,6 +32,7 @@ from keelfs.client.cache.dir_cache import HUGE, DirCache
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
 from keelfs.client.cache.xattr_cache import AbsentXattrs
 from keelfs.client.data.data_api import DataPath
+from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
 from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
@@ -169,6 +170,8 @@ class MetadataCache:
         if file is not None:
             file.version = max(file.version, version_of(attr))
             file.attr_dropped = file.pages_dropped = False
+            if file.in_kernel is not None:
+                file.in_kernel.note_size(file.size)
             # Do not cache the attributes of a stale file, because the change that made it stale may be newer than the commit.
             if file.stale:
                 self.attrs.drop(ino)  # what was cached before this commit is out of date in any case
@@ -289,6 +292,12 @@ class MetadataCache:
         tick = self.attrs.tick
         response = await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))
         return self.learn(response.attr, tick)
+
+    def kernel_file(self, file: OpenFile) -> KernelFile | None:
+        """Return the kernel's state of a file, and track it from now on. Returns None without a kernel."""
+        if file.in_kernel is None and self.kernel is not None and self.kernel.files is not None:
+            file.in_kernel = KernelFile(self.kernel.files, file.ino)
+        return file.in_kernel
 
     def _forget_inode(self, ino: int) -> None:
         self.attrs.drop(ino)

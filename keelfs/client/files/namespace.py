@@ -285,7 +285,7 @@ class Namespace:
         file = None if entry is None else self._files.get(entry.ino)
         if file is not None and file.dirty:
             async with file.exclusive:
-                await file.data.flush()
+                await file.store()
 
     def _exchanged(self, place: tuple[int, bytes], place2: tuple[int, bytes], moved: Attr, other: Attr) -> None:
         """Exchange two entries. The cookies stay with the names."""

@@ -22,12 +22,15 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
+from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.operations import FIXED_FL, DirItem
 from keelfs.objects.slices import ChunkMap
 
 _ACCMODE: Final = 3
+#: In the flags of a handle: it got FOPEN_DIRECT_IO.
+DIRECT_IO: Final = 1 << 29
 #: Flags of open(2), and their bits.
-_FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16), (os.O_NOATIME, 128))
+_FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16), (DIRECT_IO, 32), (os.O_NOATIME, 128))
 _FLAG_BITS: Final = 8
 
 
@@ -65,12 +68,15 @@ class OpenFile:
     comparisons: int = 0
     attr_dropped: bool = False  # the kernel's attributes were invalidated since the last `refresh` or commit
     pages_dropped: bool = False  # the kernel's pages were invalidated since then, except those that this mount wrote
+    in_kernel: KernelFile | None = None  # only on a mount, once the file has had a writer or a lock
     # reading
-    has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
+    has_pages: bool = False  # the kernel may have filled or kept pages for a reader
+    uncached_end: int = -1  # where the last append ended, until the kernel may have cached the page there again
     is_read: bool = False  # a program has had it open for reading
     atime_due: bool = False  # the next read counts for the access time
     # writing
     clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
+    queued_writes: int = 0  # writes that wait to enter the buffer
     losses: int = 0  # how often writes could not be stored
     # Maps each writable handle from an ended session to the last version of the file that it saw (reopening.py).
     doubted_writers: dict[int, int] | None = None
@@ -90,6 +96,10 @@ class OpenFile:
     @property
     def dirty(self) -> bool:
         return self.loaded_data is not None and self.loaded_data.dirty
+
+    @property
+    def size(self) -> int:
+        return size_of(self.attr) if self.loaded_data is None else self.loaded_data.size
 
     @property
     def shown_size(self) -> int:
@@ -122,9 +132,17 @@ class OpenFile:
             self.fixed = attr.inode_flags & FIXED_FL
             if self.loaded_data is not None:
                 self.loaded_data.refresh(attr)
+            if self.in_kernel is not None:
+                self.in_kernel.note_size(self.size)
 
     def local(self, attr: Attr) -> Attr:
-        """The attributes, updated with local writes that are not committed yet."""
+        """Return the attributes that programs get: `attr`, updated with local writes that are not committed yet."""
+        shown = self._with_writes(attr)
+        if self.in_kernel is not None:
+            self.in_kernel.note_sent(size_of(shown))
+        return shown
+
+    def _with_writes(self, attr: Attr) -> Attr:
         data = self.loaded_data
         if data is None or not data.dirty or not data.written_ns:
             return attr
@@ -138,6 +156,16 @@ class OpenFile:
             )
             merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
+
+    def note_extended(self, end: int) -> None:
+        """Record an answer after which the kernel's size is at least `end`."""
+        if self.in_kernel is not None:
+            self.in_kernel.note_extended(end, self.size)
+
+    def end_call(self) -> None:
+        """See FileData.end_call."""
+        if self.loaded_data is not None:
+            self.loaded_data.end_call()
 
     async def flush(self, handle: Handle | None = None) -> None:
         """Store all data written so far.
@@ -162,7 +190,8 @@ class OpenFile:
             self.clears_set_id = False
 
     async def store(self) -> None:
-        """Store written data. The caller holds `exclusive`."""
+        """Store written data. The caller holds `exclusive`, so this cannot wait for the rest of an append."""
+        self.end_call()
         await self.data.flush()
         self.clears_set_id = False
 
@@ -182,30 +211,22 @@ def flags_of(fh: int) -> int:
     return flags
 
 
-def only_appends(flags: int) -> bool:
-    """Whether a handle with these flags of open(2) can neither read nor overwrite."""
-    return flags & (os.O_ACCMODE | os.O_APPEND) == os.O_WRONLY | os.O_APPEND
-
-
-@lru_cache(256)
-def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
-    return bool(flags & os.O_APPEND), only_appends(flags), bool(flags & (os.O_SYNC | os.O_DSYNC)), bool(flags & os.O_ACCMODE)
-
-
 class Handle:
     """One handle of an open file.
 
+    - `flags`: those of the open. Each write has its own, because F_SETFL can change them.
     - `losses`: how many of the file's losses this handle has reported.
     - `fenced`: writes are refused, because a lock or data of this handle may be lost.
     - `has_gone_back`: the handle is fenced because the cluster has returned to an older state.
     - `is_reader`: the handle counts in the file's `readers`.
     """
 
-    __slots__ = ("append", "fenced", "file", "has_gone_back", "is_reader", "losses", "only_appends", "sync", "writable")
+    __slots__ = ("fenced", "file", "flags", "has_gone_back", "is_reader", "losses", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
-        self.append, self.only_appends, self.sync, self.writable = _modes_of(flags)
+        self.flags = flags
+        self.writable = bool(flags & os.O_ACCMODE)
         self.losses = file.losses
         self.fenced = self.has_gone_back = False
         self.is_reader = not self.writable

@@ -127,7 +127,7 @@ class QuotaReservation:
             share = self._add_share(file, pool)
         return self._draw(share, growth)
 
-    async def reserve_for(self, file: OpenFile, offset: int, length: int) -> int:
+    async def reserve_for(self, file: OpenFile, offset: int, length: int, *, may_be_short: bool = True) -> int:
         """Take quota for a write, waiting if necessary. Return how many bytes may be written, which is at least one.
 
         The caller holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata
@@ -174,7 +174,8 @@ class QuotaReservation:
                 # file's last unit.
                 asks_for_pool = True
                 continue
-            count = self._take_partial(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
+            # POSIX: write what fits, and fail only if nothing does.
+            count = self._take_partial(file, offset, length) if may_be_short else 0
             if not count:
                 raise refusal
             return count

@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import heapq
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -100,7 +101,8 @@ class Reopening:
         """Fence the writers that lose dirty data. For the others, record the version that `_open` will compare."""
         for fh, handle in self._handles.files.items():
             file = handle.file
-            if not handle.is_reader and file.dirty and file.data.written_ns and not handle.append:
+            loses_data = not handle.is_reader and file.dirty and file.data.written_ns
+            if loses_data and (not handle.flags & os.O_APPEND or file.data.has_overwrites):
                 self._table.fence(fh)
             elif handle.writable:
                 file.doubted_writers = {fh: file.version, **(file.doubted_writers or {})}

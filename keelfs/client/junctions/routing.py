@@ -178,8 +178,8 @@ class Junctions:
             if (client := self.volumes.homes.of(ino).client) is not None:
                 client.operations.forget((ino,))
 
-    def resume_write(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return result_of(self._routed.call("resume_write", _unchanged, ino, fh, offset, count))
+    def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> Awaitable[int]:
+        return result_of(self._routed.call("resume_write", _unchanged, ino, fh, offset, count, flags))
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
         return self._routed.call("fsync", _unchanged, ino, fh, datasync)

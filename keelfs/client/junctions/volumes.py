@@ -412,6 +412,7 @@ class VolumeKernel:
 
     def __init__(self, volumes: AttachedVolumes, kernel: KernelCache, volume: AttachedVolume) -> None:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
+        self.files = kernel.files  # a file's number is never translated
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         """Invalidate an inode in the kernel.

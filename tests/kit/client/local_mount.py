@@ -46,6 +46,8 @@ def mount(
 class Kernel:
     """A fake KernelCache that records the invalidations that it receives."""
 
+    files = None
+
     def __init__(self) -> None:
         self.inodes: list[tuple[int, bool]] = []
         self.entries: list[tuple[int, bytes]] = []

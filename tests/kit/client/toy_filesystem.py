@@ -303,7 +303,7 @@ class ToyFilesystem:
         await self.hang()
         return [bytes(node.data[offset : offset + size])]
 
-    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int:
+    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None) -> int:
         node = self.node(ino)
         end = offset + len(data)
         if not self.null_io:
@@ -315,6 +315,9 @@ class ToyFilesystem:
             node.mode &= ~0o6000
         self.touch(node)
         return len(data)
+
+    def forget_size(self, ino: int) -> None:
+        pass
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> None:
         self.calls.append(("flush", ino))

@@ -1,0 +1,120 @@
+"""Sets the kernel's size of an open file, and finds out when a write(2) has ended. FUSE has no messages for either.
+
+The kernel places an append at its cached size, and never refreshes that size before a write (generic_write_checks). So the
+mount must correct it:
+- NOTIFY_STORE raises the size before it copies its data (fuse_notify_store). The notification sent here has one byte at an
+  unreadable address. The kernel therefore raises the size, fails with EFAULT, and stores nothing.
+- Only an answer can lower the size. So a child process looks up a secret name, which the driver answers with the file. A thread
+  cannot do that: if the mount were killed during the lookup, the thread would wait for it forever.
+
+The kernel may split one write(2) into several WRITEs, and does not mark the last one. But it holds the inode's lock during the
+whole call. NOTIFY_INVAL_ENTRY takes that lock before it finds out that the inode is no directory (fuse_reverse_inval_entry). So
+this notification is a *barrier*: it returns when the call has ended, and has no other effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import mmap
+import os
+import secrets
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.fuseclient.kernel.file_ends import FileEnds
+from keelfs.fuseclient.kernel.page_drops import PageDrops
+from keelfs.fuseclient.kernel.replies import inval_entry, store
+
+_UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))[:1]
+_LOOKUP_TIMEOUT_S: Final = 10.0
+#: Looks up the path on its standard input, and prints the size that the kernel has cached: statx(2) with AT_FDCWD,
+#: AT_STATX_DONT_SYNC and STATX_SIZE.
+_LOOKUP_PROGRAM: Final = """
+import ctypes, sys
+status = (ctypes.c_uint64 * 32)()
+if ctypes.CDLL(None).statx(-100, sys.stdin.buffer.read(), 0x4000, 0x200, status) == 0:
+    print(status[5])
+"""
+
+log = get_logger(__name__)
+
+
+class OpenInodes:
+    """Implements KernelFiles (keelfs/client/operations.py). Inode numbers of files are also their node ids."""
+
+    def __init__(self, send: Callable[..., None], pages: PageDrops, ends: FileEnds, drop_name: Callable[[bytes], None]) -> None:
+        """`send` is NotifyChannel.send. `drop_name` removes a name of the root directory from the kernel's cache."""
+        self.mountpoint = b""  # set by the driver, if it answers the lookups of `aliases`
+        self.aliases: dict[bytes, int] = {}  # the secret names that are being looked up, and their inodes
+        # Both notifications can wait for a request, so threads write them.
+        self.stores = PageDrops(self._write_store)
+        self.barriers = PageDrops(self._write_barrier)
+        self._send = send
+        self._pages = pages
+        self._ends = ends
+        self._drop_name = drop_name
+        self._can_raise = True
+
+    def old_size(self, ino: int) -> int:
+        return self._ends.old_sizes.get(ino, 0)
+
+    def is_dropping(self, ino: int) -> bool:
+        return self._pages.has(ino)
+
+    def raise_size(self, ino: int, size: int) -> bool:
+        key = object()  # an earlier notification may still be waiting for a page
+        self.stores.put(key, store(ino, size - 1, 1))
+        return self.stores.wait_until_begun(key, even_if_queued=True) and self._can_raise
+
+    async def reload_size(self, ino: int) -> int | None:
+        if not self.mountpoint:
+            return None
+        name = secrets.token_hex(16).encode()
+        self.aliases[name] = ino
+        try:
+            return await asyncio.to_thread(_cached_size, os.path.join(self.mountpoint, name))
+        finally:
+            del self.aliases[name]
+            self._drop_name(name)
+
+    def forget_old_size(self, ino: int) -> None:
+        self._ends.forget([ino])
+
+    def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
+        if self.is_past_barrier(ino):  # a barrier that is still waiting serves this caller too
+            self.barriers.put(ino, inval_entry(ino, b"barrier", 0))
+            self.barriers.wait_until_begun(ino, even_if_queued=True)
+        return self.barriers.dropped(ino)
+
+    def is_past_barrier(self, ino: int) -> bool:
+        self.barriers.wait_until_begun(ino)
+        return not self.barriers.has(ino)
+
+    def _write_store(self, message: bytes) -> bool:
+        try:
+            self._send(message, _UNREADABLE)
+        except OSError as failure:
+            if failure.errno not in (errno.EFAULT, errno.ENOENT):
+                self._can_raise = False
+        return True
+
+    def _write_barrier(self, message: bytes) -> bool:
+        with contextlib.suppress(OSError):  # ENOTDIR is the normal result
+            self._send(message)
+        return True
+
+
+def _cached_size(path: bytes) -> int | None:
+    """Look up a path in a child process, and return the size that the kernel then has. Returns None if that fails."""
+    command = [sys.executable, "-I", "-S", "-c", _LOOKUP_PROGRAM]
+    try:
+        # The path is not an argument, because it would let other users open the file.
+        return int(subprocess.run(command, input=path, capture_output=True, timeout=_LOOKUP_TIMEOUT_S, check=True).stdout)
+    except (OSError, ValueError, subprocess.SubprocessError) as failure:
+        log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
+        return None

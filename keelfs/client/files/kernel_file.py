@@ -1,0 +1,126 @@
+"""What the mount knows about the kernel's state of an open file, which decides how a WRITE must be understood.
+
+A WRITE has the descriptor's flags, but not those of pwritev2(2) (fuse_write_flags in fs/fuse/file.c). With O_APPEND, its offset
+is the kernel's cached size, unless the program has passed RWF_NOAPPEND. So such a WRITE is an append if its offset can be that
+size. The kernel silently ignores some of the sizes that it is sent, so the mount knows only bounds. In case of doubt they must
+be wide: an append that is taken for a plain write overwrites what other mounts have appended.
+
+The cached size also gives the file position after an append, and the offset of RWF_APPEND. So the mount corrects it when it
+grants a lock (locks.py).
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from dataclasses import dataclass
+from typing import Final
+
+from keelfs.client.operations import KernelFiles
+
+PAGE_BYTES: Final = mmap.PAGESIZE
+#: The kernel splits a direct write after 256 pages or segments, and O_DIRECT needs at least 512 bytes in each.
+_DIRECT_PART_MIN_BYTES: Final = 256 * 512
+
+
+@dataclass(slots=True, eq=False)
+class KernelFile:
+    """The bounds of the kernel's size of a file, in bytes."""
+
+    kernel: KernelFiles
+    ino: int
+    floor: int = 0
+    ceiling: int | None = None  # None if unknown
+    gap: range = range(0)  # sizes within the bounds that the kernel cannot have
+    is_too_large: bool = False  # a lock is held, but the size could not be lowered
+    appended_end: int = -1  # where the last append ended, at the kernel's offsets
+
+    def may_have_size(self, offset: int, size: int) -> bool:
+        """Return whether `offset` can be the kernel's size. `size` is the file's size on this mount."""
+        if offset <= size:
+            return offset >= self.floor
+        return offset not in self.gap and (self.ceiling is None or offset <= self.ceiling)
+
+    def may_be_mapped(self, offset: int, length: int) -> bool:
+        """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
+        is_inside = self.ceiling is not None and offset + length <= self.ceiling
+        return is_inside and not offset % PAGE_BYTES and offset != self.appended_end
+
+    def note_size(self, size: int) -> None:
+        """Record the file's size on this mount. If it has shrunk, a short READ may tell the kernel."""
+        self.floor = min(self.floor, size)
+
+    def note_sent(self, size: int) -> None:
+        """Record a size that the kernel may get."""
+        self.note_size(size)
+        self._allow(size)
+
+    def note_append(self, offset: int, length: int, size: int) -> None:
+        """Record an append that found the file at `size`."""
+        if offset == size:
+            self.ceiling = size
+            self.is_too_large = False
+        self.appended_end = offset + length
+        self._allow(self.appended_end)
+
+    def note_extended(self, end: int, size: int) -> None:
+        """Record an answer after which the kernel's size is at least `end`. `size` is the file's size on this mount."""
+        if self.floor < end <= size:
+            self.floor = end
+        self._allow(end)
+
+    def note_resized(self, size: int) -> None:
+        """Record a size that the kernel is certain to take, while no write is in progress."""
+        self.floor = self.ceiling = size
+        self.is_too_large = False
+        self.gap = range(0)
+
+    def note_emptied(self, old_floor: int) -> None:
+        """Record an O_TRUNC beside other writers. It does not lock the inode, so an append may still use the old size."""
+        self.floor = 0
+        self.gap = range(1, old_floor)
+
+    def forget_size(self) -> None:
+        self.floor, self.ceiling, self.gap = 0, None, range(0)
+
+    def _allow(self, size: int) -> None:
+        if self.ceiling is not None and size > self.ceiling:
+            self.ceiling = size
+        if size in self.gap:
+            self.gap = range(size + 1, self.gap.stop)
+        elif size >= self.gap.stop > 0:
+            self.gap = range(0)
+
+    def raise_size(self, size: int, *, has_writers: bool) -> None:
+        """Raise the kernel's size to `size`. `has_writers` is whether a write may be in progress."""
+        if size <= self.floor:
+            return
+        self.note_sent(size)
+        if not self.kernel.raise_size(self.ino, size):
+            self.forget_size()  # the kernel may still take the size, at any time
+        elif (
+            not has_writers or self.kernel.start_barrier(self.ino) is None
+        ):  # otherwise a running append may have used the old size
+            self.floor = size
+
+    async def lower_size(self, size: int) -> bool:
+        """Lower the kernel's size to `size` if it may be larger. Returns False if that has failed."""
+        ceiling = self.ceiling
+        if ceiling is None or ceiling <= size:
+            return True
+        kernel_size = await self.kernel.reload_size(self.ino)
+        # A write that has run meanwhile may have raised the size again.
+        if kernel_size == size and self.kernel.start_barrier(self.ino) is None and self.ceiling == ceiling:
+            self.ceiling = size
+            self.kernel.forget_old_size(self.ino)
+        return kernel_size is not None
+
+
+def may_continue(offset: int, length: int, flags: int) -> bool:
+    """Return whether another WRITE of the same system call may follow this one.
+
+    A write through the page cache is split at the end of a page (fuse_fill_write_pages).
+    """
+    if flags & os.O_DIRECT:
+        return length >= _DIRECT_PART_MIN_BYTES
+    return not (offset + length) % PAGE_BYTES
