@@ -494,9 +494,8 @@ async def _kernel_driver(
         WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
     )
     init_flags |= InitFlag.ALLOW_IDMAP if options.idmap else 0
-    driver_options = DriverOptions(
-        wanted=int(init_flags), suid=not options.nosuid, mountpoint=bytes(config.mountpoint.absolute())
-    )
+    mountpoint = bytes(config.mountpoint.absolute())
+    driver_options = DriverOptions(wanted=int(init_flags), suid=not options.nosuid, mountpoint=mountpoint)
     driver_options = driver_options.for_buffer(config.buffer_bytes)
     if isinstance(operations, SnapshotCalls):
         driver_options = driver_options.without_opens()

@@ -483,11 +483,8 @@ class KernelNotifier:
             pool.close()
         self.names.close()
         self.former_names.close()
-        all_threads = (
-            *(thread for pool in self._pools for thread in pool.threads),
-            self.names.thread,
-            self.former_names.thread,
-        )
+        all_threads = [self.names.thread, self.former_names.thread]
+        all_threads += [thread for pool in self._pools for thread in pool.threads]
         threads = [thread for thread in all_threads if thread.ident is not None]
         deadline_s = time.monotonic() + _JOIN_S
         for thread in threads:

@@ -98,10 +98,8 @@ class KernelFile:
         self.note_sent(size)
         if not self.kernel.raise_size(self.ino, size):
             self.forget_size()  # the kernel may still take the size, at any time
-        elif (
-            not has_writers or self.kernel.start_barrier(self.ino) is None
-        ):  # otherwise a running append may have used the old size
-            self.floor = size
+        elif not has_writers or self.kernel.start_barrier(self.ino) is None:
+            self.floor = size  # no append is in progress that could have used the old size
 
     async def lower_size(self, size: int) -> bool:
         """Lower the kernel's size to `size` if it may be larger. Returns False if that has failed."""

@@ -241,7 +241,7 @@ class Locks:
         if pages.get(attr.ino) != version:
             pages.put(attr.ino, version)
             kernel.invalidate_inode(attr.ino, data=True)
-        # The lock may be on a separate file, so all files with writers must be up to date. One that fails here fails its writes.
+        # A lock can protect other files too, so update all that have writers. Errors are left to their next writes.
         written = [file for file in self._cache.files.values() if file.opens > file.readers and file.ino != attr.ino]
         await asyncio.gather(*(self._cache.watch_file(file.ino) for file in written if file.stale), return_exceptions=True)
         await self._wait_for_kernel(kernel, attr.ino)
