@@ -304,6 +304,7 @@ class Adapter(pyfuse3.Operations):
                 await self._truncations.check(ino, handle, caller.pid)
             except FsError as error:
                 self._truncations.forget(ino, handle)
+                self._operations.io.note_refused_truncation(ino, changes.size)
                 raise pyfuse3.FUSEError(error.errno) from None
         try:
             new_attr = await self._invoke("setattr", ino, changes, handle, caller)
@@ -390,7 +391,6 @@ class Adapter(pyfuse3.Operations):
             # the failure for any handle, because pyfuse3 does not show an O_DIRECT that was set by fcntl(2).
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
-                self._operations.io.forget_size(handle.ino)
         self._totals.written_bytes += size
         self.notifications.note_local_change(handle.ino)
         return size

@@ -556,7 +556,7 @@ class KernelDriver:
             # Forget the handle's failed write only after the answer. If this worker died before answering, its successor would
             # need that record to refuse the resent truncation.
             self._ctx.truncations.forget(ino, request.fh)
-            self._ctx.operations.io.forget_size(ino)
+            self._ctx.operations.io.note_refused_truncation(ino, request.size)
 
     def _send_error(self, unique: int, code: int) -> None:
         self._last_error = (unique, code)

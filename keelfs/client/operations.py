@@ -258,7 +258,10 @@ class IoOperations(Protocol):
         """
 
     def forget_size(self, ino: int) -> None:
-        """Record that the kernel has got an error for a request that may have changed the size nevertheless."""
+        """Record that the kernel has not got the answer to a request that may have changed the size."""
+
+    def note_refused_truncation(self, ino: int, size: int) -> None:
+        """Record that the kernel's size may be only `size`, because the kernel truncates to it after a failed direct write."""
 
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
         """Find the next data (SEEK_DATA) or hole (SEEK_HOLE)."""

@@ -520,6 +520,11 @@ class FileIo:
         if file is not None and file.in_kernel is not None:
             file.in_kernel.forget_size()
 
+    def note_refused_truncation(self, ino: int, size: int) -> None:
+        file = self._files.get(ino)
+        if file is not None and file.in_kernel is not None:
+            file.in_kernel.note_size(size)
+
     # size
 
     async def _cut(self, file: OpenFile, flags: int, caller: Caller) -> Attr:

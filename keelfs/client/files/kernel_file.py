@@ -47,7 +47,7 @@ class KernelFile:
         return is_inside and not offset % PAGE_BYTES and offset != self.appended_end
 
     def note_size(self, size: int) -> None:
-        """Record the file's size on this mount. If it has shrunk, a short READ may tell the kernel."""
+        """Record a size to which the kernel's may fall, for example through a short READ after the file has shrunk."""
         self.floor = min(self.floor, size)
 
     def note_sent(self, size: int) -> None:

@@ -319,6 +319,9 @@ class ToyFilesystem:
     def forget_size(self, ino: int) -> None:
         pass
 
+    def note_refused_truncation(self, ino: int, size: int) -> None:
+        pass
+
     def flush(self, ino: int, fh: int, lock_owner: int) -> None:
         self.calls.append(("flush", ino))
 

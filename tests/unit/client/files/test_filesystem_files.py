@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 
 import pytest
@@ -84,9 +85,9 @@ async def test_the_kernel_keeps_its_pages_until_another_mount_writes(fs: FileSys
     assert (await answer(fs.io.open(ino, os.O_RDONLY, USER))).keep_cache
 
 
-async def test_o_direct_sets_direct_io_only_for_writable_handles(fs: FileSystem) -> None:
+async def test_o_direct_sets_direct_io_only_for_handles_that_cannot_read(fs: FileSystem) -> None:
     ino = await make(fs, ROOT, b"f")
-    for flags, expected in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: True, os.O_RDONLY: False}.items():
+    for flags, expected in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: False, os.O_RDWR: False, os.O_RDONLY: False}.items():
         assert (await answer(fs.io.open(ino, flags | os.O_DIRECT, USER))).direct_io == expected
 
 
@@ -239,22 +240,21 @@ async def test_append_uses_the_size_known_to_the_mount_not_the_kernel_offset(fs:
     assert meta.content(ino) == b"one, two, three"
 
 
-async def test_an_append_waits_until_the_pages_of_a_reader_are_dropped(fs: FileSystem) -> None:
-    """The reply increases the file size in the kernel, which would expose the zeros at the end of the last cached page."""
-    kernel, dropped = Kernel(), asyncio.get_running_loop().create_future()
-    kernel.cleared = lambda inodes: dropped
+async def test_an_append_drops_the_pages_that_a_reader_could_reach(fs: FileSystem) -> None:
+    """The reply increases the size in the kernel, whose pages have the appended data where it might not be stored."""
+    kernel = Kernel()
     fs.attach_kernel(kernel)
     ino, fh = await create(fs, flags=os.O_WRONLY | os.O_APPEND)
     await write(fs, ino, fh, 0, b"one")
     reader = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert await read(fs, ino, reader.fh) == b"one"
-    kernel.inodes.clear()
-    appending = asyncio.ensure_future(write(fs, ino, fh, 3, b", two"))
-    await asyncio.sleep(0)
-    assert (kernel.inodes, appending.done()) == ([(ino, True)], False)
-    dropped.set_result(None)
-    await appending
-    assert at_once(fs.io.write(ino, fh, 8, memoryview(b"."), False)) == 1, "nothing was read since"
+    assert kernel.refused == []
+    await write(fs, ino, fh, 3, b", two")
+    assert kernel.refused == [(ino, 3, 1)]
+    await write(fs, ino, fh, 8, b".")
+    assert kernel.refused == [(ino, 3, 1)], "nothing was read since"
+    await write(fs, ino, fh, 9, bytes(2 * mmap.PAGESIZE))
+    assert kernel.refused[1:] == [(ino, mmap.PAGESIZE, mmap.PAGESIZE + 9)]
 
 
 async def test_no_pages_are_kept_from_before_an_append(fs: FileSystem) -> None:

@@ -358,7 +358,7 @@ def port_with_directories(listener: Listener, monkeypatch: pytest.MonkeyPatch) -
     """Return a mock route context whose kernel knows the directories 20 and 21 as `a` and `b` in 9."""
     monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
     listener.dentries.add(9, [(b"a", attr(20)), (b"b", attr(21))], 0.0)
-    return Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier, moved={})
+    return Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier, moved={}, aliases={})
 
 
 async def test_a_lookup_overtaken_by_a_rename_does_not_drop_the_new_name(
