@@ -1,0 +1,101 @@
+"""A flush must not separate the parts of one appending system call, and must not wait for it forever."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from keelfs.client.data import append_call
+from keelfs.client.data.append_call import WAITING_BYTES_MAX, AppendCall, Appender
+from tests.kit.waiting import let_pass_async
+
+
+class World:
+    """A file whose `close` returns how many bytes were appended, and a kernel whose barrier the test controls."""
+
+    def __init__(self) -> None:
+        self.appended = 0
+        self.is_locked = True
+        self.is_writing = False
+        self.barrier: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.call = AppendCall(lambda: self.appended)
+
+    def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
+        return self.barrier if self.is_locked else None
+
+    def is_past_barrier(self, ino: int) -> bool:
+        return not self.is_locked
+
+    def append(self: Any, length: int, *, may_continue: bool = True, waiting: Any = None) -> Any:
+        self.call.before_append()
+        self.appended += length
+        appender = Appender(self, 1, lambda: self.is_writing) if may_continue else None
+        return self.call.after_append(length, appender, waiting)
+
+    async def waiting_flush(self) -> asyncio.Task[int]:
+        flush = asyncio.create_task(self.call.close_at_end())
+        await asyncio.sleep(0)
+        assert not flush.done()
+        return flush
+
+
+async def test_a_flush_does_not_wait_if_the_call_has_ended() -> None:
+    world = World()
+    world.append(10)
+    world.is_locked = False
+    assert await world.call.close_at_end() == 10
+
+
+async def test_a_flush_waits_for_the_last_part() -> None:
+    world = World()
+    world.append(10)
+    flush = await world.waiting_flush()
+    world.append(20)
+    world.append(5, may_continue=False)
+    world.append(100)
+    assert await flush == 35
+
+
+async def test_a_flush_ends_at_the_barrier() -> None:
+    world = World()
+    world.append(10)
+    flush = await world.waiting_flush()
+    world.barrier.set_result(None)
+    assert await flush == 10
+
+
+async def test_a_flush_leaves_out_a_call_that_overtakes_the_news_of_the_barrier() -> None:
+    world = World()
+    world.append(10)
+    flush = await world.waiting_flush()
+    world.is_locked = False
+    world.append(20)
+    world.barrier.set_result(None)
+    assert await flush == 10
+
+
+async def test_a_write_stops_waiting_for_buffer_space_when_a_flush_waits_for_its_call() -> None:
+    world = World()
+    write = asyncio.ensure_future(world.append(10, waiting=asyncio.Event().wait()))
+    await asyncio.sleep(0)
+    assert not write.done()
+    flush = await world.waiting_flush()
+    await write
+    world.append(WAITING_BYTES_MAX)
+    assert not flush.done()
+    world.append(1)
+    assert await flush == 11 + WAITING_BYTES_MAX
+
+
+async def test_a_flush_gives_up_on_a_stalled_program_but_not_on_a_slow_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(append_call, "STALLED_S", 0.001)
+    world = World()
+    world.append(10)
+    world.is_writing = True
+    flush = await world.waiting_flush()
+    await let_pass_async(0.01, "the flush must outlast its timeout")
+    assert not flush.done()
+    world.is_writing = False
+    assert await flush == 10
