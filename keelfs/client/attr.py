@@ -228,8 +228,8 @@ def with_local_writes(attr: Attr, size: int, mtime_ns: int, changed_ns: int, kil
     raw = bytearray(attr.raw)
     committed_size = size_of(attr)
     blocks = _blocks_of(attr)
+    _U64.pack_into(raw, _SIZE, size)
     if size > committed_size:
-        _U64.pack_into(raw, _SIZE, size)
         blocks += (min(size - committed_size, written) + 511) >> 9
     _U64.pack_into(raw, _BLOCKS, max(blocks, 8))
     _put_time(raw, _MTIME_S, _MTIME_NSEC, mtime_ns)

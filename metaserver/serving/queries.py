@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.core import name_order, reads
+from keelfs.core import machine, name_order, reads
 from keelfs.core.codec import AccountRecord
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -232,7 +232,10 @@ def _getattr(query: Queries, session: LiveSession, stream: Stream, request: meta
     inode = _get_watched(query, session, stream, request.getattr.ino)
     if request.getattr.own_watch:
         query.interest.watch_inode(stream, inode.ino)
-    stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
+    if seq := request.getattr.unanswered_seq:
+        result = machine.find_result(query.txn, session.id, seq)
+        response.applied = result is not None and not result.errno
 
 
 def _readlink(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:

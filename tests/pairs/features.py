@@ -18,6 +18,7 @@ import struct
 import subprocess
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -444,6 +445,33 @@ def appends(place: Place) -> Check:
     return check
 
 
+def appended_size(place: Place) -> Check:
+    """While the first mount stores an append to `file`, and the second one appends too, each append counts once in the size."""
+    fd = place.open(place.file, os.O_WRONLY | os.O_APPEND)
+    line = b"counted once\n"
+
+    def append_there() -> None:
+        with (place.there / "file").open("ab") as file:
+            file.write(line)
+
+    def check(place: Place) -> None:
+        os.write(fd, line)
+        own_end = len(place.contents) + len(line)
+        sizes = []
+        with ThreadPoolExecutor() as pool:
+            calls = [pool.submit(os.fsync, fd), pool.submit(append_there)]
+            while wait(calls, timeout=0.001).not_done:
+                sizes += [os.fstat(fd).st_size, place.file.stat().st_size]
+        for call in calls:
+            call.result()
+        place.changed(len(place.contents), 2 * line)
+        assert set(sizes) <= {own_end, len(place.contents)}
+        assert os.fstat(fd).st_size == len(place.contents)
+
+    check(place)
+    return check
+
+
 def unnamed_file(place: Place) -> Check:
     """Create two files with O_TMPFILE, and give only one of them a name."""
     fds = [place.open(place.here, os.O_RDWR | os.O_TMPFILE) for _ in range(2)]
@@ -863,6 +891,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     far_times,
     holes,
     appends,
+    appended_size,
     unnamed_file,
     removed_while_open,
     special_renames,

@@ -6,21 +6,37 @@ the truncation to the metadata service, even if that request failed.
 
 A map is valid until the contents are known to have changed. To keep this mount's own writes visible, a commit calls `drop` in
 the same step in which it removes the dirty extents. Answers to earlier requests are then discarded.
+
+While the commit of an append is unanswered, its bytes are still dirty, but a newer size may already include them. Sizes cannot
+tell, because other mounts append and truncate too. So such a size is *in doubt* until the commit is answered, or until a node
+has said whether its state has the commit's result (`resolve_doubt`).
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.client.attr import Attr, data_bytes_of
-from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.slice_service import MetaSliceService, committed_bytes
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
+from keelfs.protos import meta_pb2 as pb
 
 CHUNKS_MAX: Final = 64  # per request
 _CHUNKS_AT_ONCE: Final = 8
 _MAPS_MAX: Final = 4096
 HOLE: Final = ChunkMap((), {})
+
+
+@dataclass(slots=True)
+class _Append:
+    """An unanswered commit of appended data. `version` and `size` are the newest that are known not to include it."""
+
+    request: pb.Request
+    version: int
+    size: int
+    is_applied: bool = False  # CommittedData.size includes it
 
 
 class CommittedData:
@@ -37,6 +53,51 @@ class CommittedData:
         self._resizing = False  # truncated here, but the metadata service was not informed yet
         self._maps: BoundedMap[int, ChunkMap] = BoundedMap(_MAPS_MAX)
         self._epoch = 0
+        self._append: _Append | None = None
+
+    def _track_append(self) -> _Append | None:
+        """Return the file's unanswered append. Call this before the size changes, so that the size without it is kept."""
+        request = self._service.unanswered_appends.get(self._ino)
+        if request is None:
+            self._append = None
+        elif self._append is None or self._append.request is not request:
+            self._append = _Append(request, self.version, self.size)
+        return self._append
+
+    @property
+    def unanswered_bytes(self) -> int:
+        """The length of the unanswered append, or 0."""
+        append = self._track_append()
+        return 0 if append is None else committed_bytes(append.request)
+
+    @property
+    def size_with_append(self) -> int:
+        """The size including the unanswered append. While `size` is in doubt, this is based on the last certain size."""
+        append = self._track_append()
+        return self.size if append is None or append.is_applied else append.size + self.unanswered_bytes
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether it is unknown if `size` includes the unanswered append."""
+        append = self._track_append()
+        return append is not None and not append.is_applied and (append.version, append.size) != (self.version, self.size)
+
+    async def resolve_doubt(self) -> None:
+        """Find out whether `size`, or a newer one, includes the unanswered append. This does not wait for the commit."""
+        append = self._track_append()
+        if append is None:
+            return
+        if not (append.request.seq or append.request.at_ns):  # it still waits for a lease or for the journal
+            append.version, append.size = self.version, self.size
+            return
+        attr, is_applied = await self._service.ask_about(append.request)
+        if self._track_append() is not append:  # the commit's answer has resolved the doubt
+            return
+        self.refresh(attr)
+        if is_applied:
+            append.is_applied = True
+        elif attr.data_version >= append.version:
+            append.version, append.size = attr.data_version, attr.fields.size
 
     def get(self, chunk: int) -> ChunkMap | None:
         return self._maps.get(chunk)
@@ -52,6 +113,7 @@ class CommittedData:
 
     def refresh(self, attr: Attr) -> None:
         """Apply attributes that the file system has received, unless they are outdated."""
+        self._track_append()
         fields = attr.fields
         self._primable = fields.data_version >= self.version
         if self._primable:
@@ -68,6 +130,7 @@ class CommittedData:
     def apply_commit(self, attr: Attr) -> int:
         """Apply the answer to a commit of this mount. Returns by how many bytes the allocated data has grown."""
         fields = attr.fields
+        self._append = None
         before, self._allocated = self._allocated, data_bytes_of(attr)
         if fields.data_version >= self.version:
             self.size = self.size if self._resizing else fields.size
@@ -99,6 +162,7 @@ class CommittedData:
             if epoch != self._epoch:
                 continue  # the maps were dropped while the request was in flight, so the answer may be outdated
             if (fields := attr.fields).data_version > self.version:
+                self._track_append()
                 self.size = self.size if self._resizing else fields.size
                 self.drop(fields.data_version)
             for chunk in range(first_missing, first_missing + count):

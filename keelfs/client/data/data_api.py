@@ -29,7 +29,14 @@ class FileData(Protocol):
 
     @property
     def size(self) -> int:
-        """The file's size as this mount sees it, including unflushed writes."""
+        """The file's size as this mount sees it, including unflushed writes. While it is in doubt, the last certain size."""
+
+    @property
+    def is_size_in_doubt(self) -> bool:
+        """Whether the file has changed while the commit of an append is unanswered, so that it may or may not have the data."""
+
+    def resolve_size(self) -> Awaitable[None]:
+        """Bring `size` up to date with the attributes received so far. Sends one read, and does not wait for the commit."""
 
     @property
     def version(self) -> int:

@@ -13,6 +13,7 @@ and a flush commits that buffer immediately. Any other use of the file creates `
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cached_property
@@ -78,9 +79,7 @@ class StoredFile:
     @cached_property
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
-        writer_hooks = WriterHooks(
-            lambda: hooks.dirtied(self), hooks.buffer_full, self._committed_now, self.relieve, lambda: self._committed.size
-        )
+        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.buffer_full, self._committed_now, self.relieve)
         writer = Writer(self.ino, self._settings, self._service, uploader, budget, writer_hooks, self._log, self.parent)
         small, self._small = self._small, None
         if small is not None:
@@ -94,7 +93,22 @@ class StoredFile:
         dirty = self._writer.dirty
         if dirty.tail is None:
             return max(self._committed.size, dirty.end)
-        return self._committed.size + dirty.end - dirty.tail - self._writer.maybe_committed_bytes()
+        if not self._is_displaced:
+            return dirty.end
+        extents = dirty.all_extents()
+        # Other writes are committed before the unsent appends. They extend the file if another mount has truncated it.
+        written_end = max((extent.chunk * CHUNK_BYTES + extent.end for extent in extents if not extent.appended), default=0)
+        # An append whose answer never came is not sent again, so it counts only if the committed size has it.
+        appended_bytes = sum(extent.use for extent in extents if extent.appended and not extent.unsure)
+        unsent_bytes = appended_bytes - self._committed.unanswered_bytes
+        return max(self._committed.size_with_append, written_end) + unsent_bytes
+
+    @property
+    def is_size_in_doubt(self) -> bool:
+        return self._committed.is_in_doubt
+
+    def resolve_size(self) -> Awaitable[None]:
+        return self._committed.resolve_doubt()
 
     @property
     def version(self) -> int:
@@ -111,9 +125,13 @@ class StoredFile:
 
     @property
     def _is_displaced(self) -> bool:
-        """Whether another mount has changed the size since data was appended here."""
-        tail = self._writer.dirty.tail
-        return tail is not None and tail != self._committed.size
+        """Whether the size has changed since data was appended here, so that the data may not be where it was put."""
+        tail, committed = self._writer.dirty.tail, self._committed
+        if tail is None:
+            return False
+        if committed.is_in_doubt or committed.size != tail:
+            return True
+        return committed.size_with_append != tail + committed.unanswered_bytes  # appended, and then truncated to the old size
 
     @property
     def dirty(self) -> bool:
@@ -213,10 +231,28 @@ class StoredFile:
         await self._committed.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES)
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        if self._reaches_appends(offset + size):
+            return self._finish_read(self._flush_and_read(offset, size), offset, size)
+        parts = (self._reader or self._new_reader()).read(offset, size)
+        return parts if isinstance(parts, (list, tuple)) else self._finish_read(parts, offset, size)  # type: ignore[arg-type]
+
+    def _reaches_appends(self, end: int) -> bool:
+        """Whether dirty appended data may belong before the offset `end`."""
         tail = self._writer.dirty.tail
-        if tail is not None and offset + size > min(tail, self._committed.size):
-            return self._flush_and_read(offset, size)
-        return (self._reader or self._new_reader()).read(offset, size)
+        return tail is not None and end > min(tail, self._committed.size)
+
+    async def _finish_read(self, reading: Awaitable[Sequence[Buffer]], offset: int, size: int) -> Sequence[Buffer]:
+        """Wait for a read. If it is short, and appended data now follows, repeat it until its last page is complete.
+
+        The data was appended during the wait, or the read has revealed a truncation. The kernel would show zeros in its place.
+        """
+        parts = await reading
+        end = offset + sum(map(len, parts))
+        page_end = min(offset + size, (end // mmap.PAGESIZE + 1) * mmap.PAGESIZE)
+        while self._appends and end < min(page_end, self.size):
+            parts = await self._flush_and_read(offset, size)
+            end = offset + sum(map(len, parts))
+        return parts
 
     async def require_online(self, offset: int, length: int) -> None:
         if self._settings.has_archives and (length := min(length, self.size - offset)) > 0:
@@ -227,12 +263,14 @@ class StoredFile:
         return self._reader
 
     async def _flush_and_read(self, offset: int, size: int) -> Sequence[Buffer]:
+        with_appends = False
         try:
             await self.flush()
         except FsError:
             if self._is_displaced:
                 raise
-        parts = (self._reader or self._new_reader()).read(offset, size)
+            with_appends = True  # they cannot be stored, so read them where they were put
+        parts = (self._reader or self._new_reader()).read(offset, size, with_appends=with_appends)
         return parts if isinstance(parts, (list, tuple)) else await parts  # type: ignore[misc]  # nothing else is a sequence
 
     def unsaved(self) -> Iterator[DraftPiece]:
@@ -240,7 +278,7 @@ class StoredFile:
         reader = Reader(self.ino, self._settings, self._transfers, CommittedData(self.ino, self._service), dirty)
 
         async def read(offset: int, size: int) -> bytes:
-            parts = reader.read(offset, size)
+            parts = reader.read(offset, size, with_appends=True)
             return b"".join(await parts if isinstance(parts, Awaitable) else parts)
 
         for extent in dirty.all_extents():
@@ -275,8 +313,7 @@ class StoredFile:
         return commit[0]
 
     async def truncate(self, size: int) -> None:
-        tail = self._writer.dirty.tail
-        if tail is not None and size > min(tail, self._committed.size):
+        if self._reaches_appends(size):
             # Commit appended data first, because its real offset decides how much of it survives the truncation.
             self.end_call()
             await self.flush()
@@ -292,9 +329,13 @@ class StoredFile:
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
             raise FsError(errno.EINVAL, "only SEEK_DATA and SEEK_HOLE are supported here")
+        if not self._is_displaced:
+            self._require_inside(offset)
+        return self._seek(offset, want_data=whence == os.SEEK_DATA)
+
+    def _require_inside(self, offset: int) -> None:
         if not 0 <= offset < self.size:
             raise FsError(errno.ENXIO, "beyond the end of the file")
-        return self._seek(offset, want_data=whence == os.SEEK_DATA)
 
     async def relieve(self, offset: int) -> bool:
         return offset < FILE_SIZE_MAX and await self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
@@ -327,6 +368,7 @@ class StoredFile:
         if self._is_displaced:
             self.end_call()
             await self.flush()
+            self._require_inside(offset)
         while offset < self.size:
             chunk, pos = divmod(offset, CHUNK_BYTES)
             if chunk * CHUNK_BYTES < self._committed.size and self._committed.get(chunk) is None:

@@ -89,40 +89,46 @@ class Reader:
         self._streams = Streams()
         self._mapping: asyncio.Task[None] | None = None
 
-    def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
-        """See FileData.read."""
+    def read(self, offset: int, size: int, *, with_appends: bool = False) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        """See FileData.read. Dirty appended data, whose offset is provisional, is read only `with_appends`."""
         committed = self._stored.size
-        end = max(committed, self._dirty.end)
+        end = self._end(with_appends)
         size = min(size, end - offset)
         if size <= 0:
             return ()
         stream = self._streams.note(offset, size)
         parts: list[Buffer | _Missing] | None
         try:
-            parts = self._lay_out(offset, size, committed)
+            parts = self._lay_out(offset, size, committed, with_appends)
         except (_MapUnknown, _NotDecrypted):
             parts = None
         if parts is None or _Missing in map(type, parts):
-            return self._wait(offset, size, stream, parts)
+            return self._wait(offset, size, stream, parts, with_appends)
         if stream is not None and stream.plan_at <= stream.next < end:
             self._prefetch(stream, offset, waits=False)
         return parts  # type: ignore[return-value]  # no _Missing is left
+
+    def _end(self, with_appends: bool) -> int:
+        """Return the offset at which reads end."""
+        if with_appends or self._dirty.tail is None:
+            return max(self._stored.size, self._dirty.end)
+        return self._stored.size
 
     def close(self) -> None:
         self._ahead.end(self._streams.all())
 
     async def _wait(
-        self, offset: int, size: int, stream: ReadStream | None, parts: list[Buffer | _Missing] | None
+        self, offset: int, size: int, stream: ReadStream | None, parts: list[Buffer | _Missing] | None, with_appends: bool
     ) -> Sequence[Buffer]:
         last_missing_key = ""
         while True:
             if parts is None:
                 committed = self._stored.size
-                size = min(size, max(committed, self._dirty.end) - offset)
+                size = min(size, self._end(with_appends) - offset)
                 if size <= 0:
                     return ()
                 try:
-                    parts = self._lay_out(offset, size, committed)
+                    parts = self._lay_out(offset, size, committed, with_appends)
                 except _MapUnknown as unknown:
                     await self._stored.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES)
                     continue
@@ -172,7 +178,7 @@ class Reader:
                 filled.append(part)
         return filled
 
-    def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Missing]:
+    def _lay_out(self, offset: int, size: int, committed: int, with_appends: bool) -> list[Buffer | _Missing]:
         """Divide the range into available bytes and parts to fetch. Raises _MapUnknown, _NotDecrypted."""
         if offset + size <= committed and not self._dirty and (parts := self._in_one_block(offset, size)):
             return parts
@@ -183,7 +189,7 @@ class Reader:
                 self._add_committed(parts, chunk, pos, length, visible)
                 continue
             for start, amount, dirty in self._dirty.ranges(chunk, pos, length):
-                if dirty is None:
+                if dirty is None or (dirty.appended and not with_appends):
                     self._add_committed(parts, chunk, start, amount, visible)
                 else:
                     self._add_dirty(parts, dirty, start - dirty.pos, amount)

@@ -40,7 +40,6 @@ from keelfs.client.data.append_call import AppendCall, Appender
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, UncopiedWrites
 from keelfs.client.data.uploader import Uploader, upload_failure
-from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.write_classes import CLASS_BYTES_MIN
 from keelfs.objects.block import DIGEST_BYTES
@@ -89,22 +88,12 @@ class WriterHooks(NamedTuple):
     - `committed` is called in the step that drops the committed extents. Its last argument is true if appended data was stored
       at another offset than this mount had assumed.
     - `relieve` is FileData.relieve.
-    - `committed_size` returns the size of the committed data, as this mount knows it.
     """
 
     dirtied: Callable[[], None]
     buffer_full: Callable[[], None]
     committed: Callable[[Attr, Sequence[SliceToCommit], bool], None]
     relieve: Callable[[int], Awaitable[bool]]
-    committed_size: Callable[[], int]
-
-
-class _SentAppend(NamedTuple):
-    """An unanswered commit of `length` appended bytes. The other fields are as of its submission."""
-
-    length: int
-    committed_size: int
-    attachment: Attachment
 
 
 @dataclass(slots=True)
@@ -149,7 +138,6 @@ class Writer:
         self.has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
         self._call: AppendCall | None = None
         self._last_attr: Attr | None = None
-        self._sent_append: _SentAppend | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
         self.written_ns = 0  # time of the last write
         self.mtime_ns = 0  # for the next commit: `written_ns`, unless a program has set another time since
@@ -223,17 +211,6 @@ class Writer:
             self._discard(emptied)
             self._failed = any(extent.carrier.error for extent in self.dirty.all_extents())
             self.note_if_clean()
-
-    def maybe_committed_bytes(self) -> int:
-        """Return how many of the dirty appended bytes the committed size may already include.
-
-        The growth may instead be another mount's append. Then the file looks too short until the commit is answered, which is
-        safer than a size that it will never have.
-        """
-        sent = self._sent_append
-        if sent is None or not self._service.may_be_overtaken(sent.attachment):
-            return 0
-        return sent.length if self._hooks.committed_size() >= sent.committed_size + sent.length else 0
 
     def note_if_clean(self) -> None:
         if self.log is not None and not self.dirty:
@@ -459,9 +436,6 @@ class Writer:
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         dated = self.mtime_ns > self.written_ns
-        if append:
-            length = sum(piece.length for piece in slices)
-            self._sent_append = _SentAppend(length, self._hooks.committed_size(), self._service.attachment)
         try:
             attr = await self._service.commit(
                 self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].write_back, dated=dated
@@ -472,8 +446,6 @@ class Writer:
                 for carrier in _carriers(batch):
                     carrier.unsure = True
             raise
-        finally:
-            self._sent_append = None
         self._last_attr = attr
         for carrier in _carriers(batch):
             self._service.settled(carrier.slice)

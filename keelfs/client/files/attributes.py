@@ -107,7 +107,7 @@ class Attributes:
             request = self.ask_server(ino)
             return self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
         file = self._files.get(ino)
-        return attr if file is None else file.local(attr)
+        return attr if file is None else file.shown(attr)
 
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
@@ -136,7 +136,7 @@ class Attributes:
             if error.errno != errno.ENOENT:
                 raise
             return self._removed(ino, error)
-        return self._cache.local(self._cache.learn(response.attr, tick))
+        return await self._cache.shown(self._cache.learn(response.attr, tick))
 
     def _removed(self, ino: int, error: FsError) -> Attr:
         """Return the attributes of a removed directory, for programs that have it open or as their working directory.
@@ -235,7 +235,9 @@ class Attributes:
 
     async def _change(self, request: pb.Request, caller: Caller, fh: int) -> Attr:
         file = self._files.get(request.setattr.ino)
-        return await self._send(request) if file is None else file.local(await self._change_open(file, request, caller, fh))
+        if file is None:
+            return await self._send(request)
+        return await result_of(file.shown(await self._change_open(file, request, caller, fh)))
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller, fh: int) -> Awaitable[Attr]:
         change = request.setattr

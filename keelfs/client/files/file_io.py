@@ -95,10 +95,10 @@ class FileIo:
                     attr = await self._cut(file, flags, caller)
                 else:
                     await self._ensure_watch(file, tick)
+            shown = await result_of(file.shown(attr))
         except BaseException:
             self._table.closed(file)
             raise
-        shown = file.local(attr)
         self._track_created(file, shown)
         return shown, self._opened(file, flags, attr)
 
@@ -164,6 +164,8 @@ class FileIo:
                 attr = await self._cut(file, flags, caller)
             else:
                 await self._ensure_watch(file, tick)
+            if flags & os.O_ACCMODE:
+                await file.resolve_size()  # the kernel gets the size below
         except BaseException:
             self._table.closed(file)
             raise

@@ -251,7 +251,9 @@ class Listings:
         items = []
         for entry in response.entries:
             attr = self._attrs.get(entry.ino) or (parse(entry.attr) if entry.attr else None)
-            items.append(DirItem(entry.name, entry.ino, entry.type, entry.cookie, attr and self._cache.local(attr)))
+            if attr is not None and (file := self._cache.files.get(entry.ino)) is not None:
+                attr = file.listed(attr)
+            items.append(DirItem(entry.name, entry.ino, entry.type, entry.cookie, attr))
         return items, None if response.eof else response.next_name
 
     # serving entries
@@ -298,7 +300,7 @@ class Listings:
             if attr is None:
                 lacking += 1
             elif files and ino in files:
-                attr = files[ino].local(attr)
+                attr = files[ino].listed(attr)
             if attr is not item.attr:
                 items[index] = item._replace(attr=attr)
         return lacking

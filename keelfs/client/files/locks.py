@@ -20,6 +20,7 @@ which owners on this mount hold locks, so that closing a file without locks send
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
@@ -256,6 +257,8 @@ class Locks:
         in_kernel = self._cache.kernel_file(file)
         if in_kernel is None or not file.opens:
             return True
+        with contextlib.suppress(FsError):  # the file's writes will fail too
+            await file.resolve_size()
         is_lowered = await in_kernel.lower_size(file.size)
         in_kernel.raise_size(file.size, has_writers=True)
         return is_lowered

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base import eager
 from keelfs.base.bounded import Recent
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import BackgroundTasks
+from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import (
     Attr,
     data_version_of,
@@ -159,6 +159,11 @@ class MetadataCache:
         file = self.files.get(attr.ino)
         return attr if file is None else file.local(attr)
 
+    async def shown(self, attr: Attr) -> Attr:
+        """Return the attributes for a program (OpenFile.shown)."""
+        file = self.files.get(attr.ino)
+        return attr if file is None else await result_of(file.shown(attr))
+
     def committed(self, attr: Attr, moved: bool = False) -> None:
         """Cache the attributes that a commit of this mount has returned. See DataPath.on_commit for `moved`.
 
@@ -169,9 +174,12 @@ class MetadataCache:
         file = self.files.get(ino)
         if file is not None:
             file.version = max(file.version, version_of(attr))
+            file.committed_version = data_version_of(attr)
             file.attr_dropped = file.pages_dropped = False
             if file.in_kernel is not None:
                 file.in_kernel.note_size(file.size)
+            # Changes in one log entry have the same version, so only the service can tell which of two such sizes is newer.
+            file.stale |= attr.data_version == file.attr.data_version and size_of(attr) != size_of(file.attr)
             # Do not cache the attributes of a stale file, because the change that made it stale may be newer than the commit.
             if file.stale:
                 self.attrs.drop(ino)  # what was cached before this commit is out of date in any case

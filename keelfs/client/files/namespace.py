@@ -72,7 +72,7 @@ class Namespace:
             if directory is not None and name in directory.prefetched:
                 self._listings.hit(directory, name)
             file = self._files.get(ino)
-            return attr if file is None else file.local(attr)
+            return attr if file is None else file.shown(attr)
         if len(name) > NAME_MAX:
             raise FsError(errno.ENAMETOOLONG)
         return self._ask(parent, name, caller)
@@ -88,7 +88,7 @@ class Namespace:
             if attr is not None:
                 if name in directory.prefetched:
                     self._listings.hit(directory, name)
-                return self._cache.local(attr)
+                return await self._cache.shown(attr)
             if item is None and directory.is_absent(name) and name not in _UNLISTED:
                 return None
         self._listings.missed(directory, name)
@@ -121,7 +121,7 @@ class Namespace:
             return None
         finally:
             directory.answered()
-        return self._cache.local(attr)
+        return await self._cache.shown(attr)
 
     # changes
 
@@ -192,7 +192,7 @@ class Namespace:
         file = self._files.get(ino)
         if file is not None:
             file.unlinked = False
-        return self._cache.local(attr)
+        return await self._cache.shown(attr)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> str:
         """Clone a file or a tree, and return the encoded Losses. Only the Python API calls this."""

@@ -14,6 +14,7 @@ import asyncio
 import errno
 import itertools
 import os
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -77,6 +78,7 @@ class OpenFile:
     # writing
     clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
     queued_writes: int = 0  # writes that wait to enter the buffer
+    committed_version: int = 0  # the data_version that this mount's last commit returned
     losses: int = 0  # how often writes could not be stored
     # Maps each writable handle from an ended session to the last version of the file that it saw (reopening.py).
     doubted_writers: dict[int, int] | None = None
@@ -135,8 +137,32 @@ class OpenFile:
             if self.in_kernel is not None:
                 self.in_kernel.note_size(self.size)
 
+    def shown(self, attr: Attr) -> Attr | Awaitable[Attr]:
+        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt."""
+        return self._resolved(attr) if self.is_size_in_doubt else self.local(attr)
+
+    async def _resolved(self, attr: Attr) -> Attr:
+        await self.resolve_size()
+        return self.local(attr)
+
+    async def resolve_size(self) -> None:
+        """Ask the service if `size` is in doubt."""
+        if self.is_size_in_doubt:
+            await self.data.resolve_size()
+            if self.in_kernel is not None:
+                self.in_kernel.note_size(self.size)
+
+    def listed(self, attr: Attr) -> Attr | None:
+        """Return the attributes for a listing, or None if the size is not certain. The reader then looks the file up."""
+        is_ahead = self.dirty and data_version_of(attr) > self.data.version
+        return None if is_ahead or self.is_size_in_doubt else self.local(attr)
+
+    @property
+    def is_size_in_doubt(self) -> bool:
+        return self.loaded_data is not None and self.loaded_data.is_size_in_doubt
+
     def local(self, attr: Attr) -> Attr:
-        """Return the attributes that programs get: `attr`, updated with local writes that are not committed yet."""
+        """Return the attributes that programs get: `attr`, updated with the local writes that it lacks."""
         shown = self._with_writes(attr)
         if self.in_kernel is not None:
             self.in_kernel.note_sent(size_of(shown))
@@ -144,16 +170,19 @@ class OpenFile:
 
     def _with_writes(self, attr: Attr) -> Attr:
         data = self.loaded_data
-        if data is None or not data.dirty or not data.written_ns:
+        if data is None or not data.written_ns:
             return attr
-        size, mtime_ns = data.size, data.mtime_ns
+        version = data_version_of(attr)
+        # An answer that was read before a commit can arrive after the commit's own answer.
+        lacks_commit = version < min(self.committed_version, data.version) and not self.is_unconfirmed
+        if not (data.dirty or lacks_commit):
+            return attr
+        size = data.size if version < data.version else max(data.size, size_of(attr))
+        mtime_ns = data.mtime_ns
         merged = self._merged
         if merged is None or merged[0] is not attr or merged[1] != size or merged[2] != mtime_ns:
-            committed_size = size_of(attr)
-            written = data.dirty_bytes if size > committed_size else 0
-            local_attr = with_local_writes(
-                attr, max(size, committed_size), mtime_ns, data.written_ns, self.clears_set_id, written
-            )
+            written = data.dirty_bytes if size > size_of(attr) else 0
+            local_attr = with_local_writes(attr, size, mtime_ns, data.written_ns, self.clears_set_id, written)
             merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
 

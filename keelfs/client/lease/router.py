@@ -146,6 +146,8 @@ class Router:
         # Compaction (`owners`) needs to see the packs, but the local state has their data inline.
         if handler is None or (kind == "read_slices" and message.owners):
             return None
+        if kind == "getattr" and message.unanswered_seq:  # the local state has no results
+            return None
         if kind == "readdir" and (message.ino in self.state.partial.unloaded or message.HasField("from_name")):
             return None
         if kind == "read_slices" and message.ino in self.state.in_trash:

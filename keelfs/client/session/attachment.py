@@ -20,7 +20,6 @@ class Attachment:
     session_cluster: str = ""  # id of the cluster that has the session; a restore, recovery or promotion changes it
     leadership: str = ""  # the next attach repeats this and `proxied`, so that a later leader can detect a rollback
     proxied: bool = False
-    at_mirror: bool = False  # a mirror forwards the session to its source
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
     ttl_s: float = 0.0  # a silent session expires after this time
@@ -49,7 +48,6 @@ class Attachment:
             session_cluster=attached.source_cluster or attached.cluster,
             leadership=attached.leadership,
             proxied=attached.proxied,
-            at_mirror=bool(attached.source_cluster),
             settings=VolumeSettings.parse(attached.settings_json),
             terms=terms,
             ttl_s=max(attached.ttl_ms, 1) / 1000,

@@ -2,12 +2,13 @@
 
 A commit too large for one request is sent as several, in order, without waiting in between. The service applies a session's
 changes in the order of arrival, so later slices overwrite earlier ones correctly. Each request is applied exactly once. Extents
-of one slice are never split between two requests.
+of one slice are never split between two requests, and neither is a commit of appended data.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -15,7 +16,6 @@ from typing import Final, Protocol
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
-from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.write_classes import WriteClasses
 from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
@@ -41,11 +41,13 @@ class MetaSliceService:
     """Sends the data path's requests about slices. The methods raise FsError.
 
     `reservation` is the quota that commits draw on if the volume has limits. `now_ns` returns the timestamp for writes.
+    `unanswered_appends` has, by inode, the commit of appended data that is waiting for its answer.
     """
 
     def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
         self.now_ns = client.time.now_ns
         self.write_classes = WriteClasses(client)
+        self.unanswered_appends: dict[int, pb.Request] = {}
         self._client = client
         self._reservation = reservation
 
@@ -63,18 +65,6 @@ class MetaSliceService:
         Such a commit has `spills` set and carries its data, which is uploaded in the background (lease/packer.py).
         """
         return self._client.write_back_bytes(ino)
-
-    @property
-    def attachment(self) -> Attachment:
-        return self._client.attachment
-
-    def may_be_overtaken(self, sent_under: Attachment) -> bool:
-        """Whether a read may show an unanswered commit. `sent_under` is `attachment` at the time of the commit.
-
-        Only a single stream to the leader rules that out. Proxies and mirrors answer reads by themselves, and a commit that is
-        sent again may have taken effect long before its answer.
-        """
-        return sent_under.proxied or sent_under.at_mirror or sent_under is not self.attachment
 
     async def drained(self) -> None:
         """Wait until the data of all commits with `spills` is stored."""
@@ -101,9 +91,13 @@ class MetaSliceService:
         After a Refusal no slice is committed; after any other error the outcome is unknown. A Refusal with EOPNOTSUPP means
         that the data cannot be inline.
         """
-        if spills or len(slices) == 1:
-            return Attr((await self._send(ino, slices, mtime_ns, kill_priv, append, spills, dated)).attr)
-        in_flight = [self._send(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in _parts(slices)]
+        parts = [slices] if spills or len(slices) == 1 else list(_parts(slices))
+        requests = [_commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in parts]
+        if append:
+            return await self._commit_append(ino, requests)
+        if len(requests) == 1:
+            return Attr((await self._send(requests[0])).attr)
+        in_flight = [self._send(request) for request in requests]
         answers: list[pb.Response | FsError] = []
         # Await the parts one by one. With gather(), the caller of a later change would get its answer before this caller does.
         for pending in in_flight:
@@ -121,6 +115,28 @@ class MetaSliceService:
         last = answers[-1]
         assert isinstance(last, pb.Response)
         return Attr(last.attr)
+
+    async def _commit_append(self, ino: int, requests: Sequence[pb.Request]) -> Attr:
+        """Send a commit of appended data, and list it in `unanswered_appends` meanwhile."""
+        if len(requests) > 1:  # another mount's append could land between the parts
+            raise Refusal(errno.EOPNOTSUPP, "the appended data is too much to be inline in one request")
+        self.unanswered_appends[ino] = requests[0]
+        try:
+            return Attr((await self._send(requests[0])).attr)
+        finally:
+            del self.unanswered_appends[ino]
+
+    async def ask_about(self, append: pb.Request) -> tuple[Attr, bool]:
+        """Return a file's attributes, and whether they include this unanswered append, which was applied locally or sent."""
+        while True:
+            # Under a lease the append has been applied here, and no answer to a read lacks such a change.
+            seq = 0 if append.at_ns else append.seq
+            query = pb.GetAttr(ino=append.commit_slices.ino, unanswered_seq=seq)
+            response = await self._client.read(pb.Request(getattr=query))
+            if not seq or response.applied:
+                return Attr(response.attr), True
+            if seq == append.seq:  # otherwise the journal has sent the append again, under a new seq
+                return Attr(response.attr), False
 
     def commit_here(
         self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool
@@ -145,14 +161,11 @@ class MetaSliceService:
             reservation.refund_commit(ino, len(data), change.pool, change.reserved_bytes)
         return None
 
-    def _send(
-        self, ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
-    ) -> Awaitable[pb.Response]:
+    def _send(self, request: pb.Request) -> Awaitable[pb.Response]:
         """Send one part of a commit. The request is queued before this returns, so that the parts keep their order."""
-        request = _commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated)
         if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
-        length = sum(piece.length for piece in part)
+        ino, length = request.commit_slices.ino, committed_bytes(request)
         pool, quota_bytes = self._reservation.charge_commit(ino, length)
         if quota_bytes:
             request.commit_slices.pool, request.commit_slices.reserved_bytes = pool, quota_bytes
@@ -242,6 +255,11 @@ class MetaSliceService:
         response = await self._client.read(request)
         has_bytes = any(extent.slice != ZEROS for extent in response.extents)
         return chunk if has_bytes else chunk + max(response.chunk_count, 1)
+
+
+def committed_bytes(commit: pb.Request) -> int:
+    """Return how many bytes of the file a commit writes."""
+    return sum(piece.len for piece in commit.commit_slices.slices)
 
 
 def _commit_request(

@@ -7,6 +7,7 @@ caches.
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
 import mmap
 import os
@@ -17,7 +18,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from keelfs.base import buffers
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ON_REQUEST
 from keelfs.client.data.data_path import StoreDataPath
@@ -25,7 +25,6 @@ from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import object_keys
 from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
-from keelfs.protos import meta_pb2 as pb
 from tests.kit.budget import Budget
 from tests.kit.client.manual_threads import ManualClock, ManualThreads, pump, read
 from tests.kit.stores.memory_store import MemoryStore
@@ -131,12 +130,10 @@ class FileMachine(RuleBasedStateMachine):
         return self.loop.run_until_complete(read(self.file, offset, size, self.threads))
 
     async def _refresh(self) -> None:
-        """Fetch the attributes through the session, as a mount does, so that the answers to earlier commits arrive first.
-
-        Attributes taken directly from the service could include an append that the file still counts as dirty.
-        """
-        response = await self.service.meta.read(pb.Request(getattr=pb.GetAttr(ino=INO)))
-        self.file.refresh(Attr(response.attr))
+        """Take the attributes directly from the service, so that they may include an append whose commit is unanswered."""
+        self.file.refresh(self.service.attr())
+        if self.file.is_size_in_doubt:
+            await self.file.resolve_size()
 
     def _settle(self) -> None:
         for task in self.flushes:
@@ -226,7 +223,9 @@ class FileMachine(RuleBasedStateMachine):
         self.service.refuse = 0
 
         async def other() -> int:
-            path = StoreDataPath(self.store, self.service, self.settings, clock=self.clock, threads=self.threads)
+            service = copy.copy(self.service)
+            service.unanswered_appends = {}  # each client has its own
+            path = StoreDataPath(self.store, service, self.settings, clock=self.clock, threads=self.threads)
             file = path.file(self.service.attr())
             file.write(file.append_at, memoryview(b"o" * size), False, append=True)
             await pump(file.flush(), self.threads)

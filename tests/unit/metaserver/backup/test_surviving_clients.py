@@ -9,7 +9,6 @@ import asyncio
 import errno
 import os
 import time
-from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ import pytest
 from keelfs.api.client import Client
 from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
-from keelfs.client.attr import parse, size_of
+from keelfs.client.attr import size_of
 from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
 from keelfs.core import codec, keys
 from keelfs.protos import meta_pb2 as pb
@@ -326,29 +325,3 @@ async def test_an_overtaken_answer_is_preferred_to_the_attributes_of_an_ended_se
         await until(lambda: cache.files[file.ino].opens == 2, "the reopening")
         cache.attrs.drop(file.ino)
         assert size_of(cache.learn(empty, tick)) == 4
-
-
-async def test_an_append_whose_answer_was_lost_counts_once_in_the_size(
-    tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as stack:
-        client = await connect(site, stack)
-        file = await open_file(client, b"log", os.O_RDWR | os.O_APPEND)
-        await store(file, 0, b"a" * 100)
-        take, stats = client.meta.session.take, []
-
-        async def size_before_answer() -> int:
-            attr = await client.top.attributes.ask_server(file.ino)
-            assert client.meta.session.unanswered, "the resent commit was answered first"
-            return size_of(attr)
-
-        def lose_answer(responses: Sequence[pb.Response], now_s: float) -> None:
-            if stats or not any(response.attr and size_of(parse(response.attr)) == 200 for response in responses):
-                take(responses, now_s)
-                return
-            client.meta.connector.reconnect("a test has lost an answer")
-            stats.append(asyncio.ensure_future(size_before_answer()))
-
-        monkeypatch.setattr(client.meta.session, "take", lose_answer)
-        await store(file, 100, b"b" * 100)
-        assert await stats[0] == 200

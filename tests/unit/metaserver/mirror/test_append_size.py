@@ -88,3 +88,23 @@ async def test_an_unanswered_append_blocks_no_read_while_the_source_is_away(
         await log.client.close()
     assert answered == [True] * 3
     assert reads[1].result() == 200
+
+
+@pytest.mark.full
+async def test_a_mirror_that_is_cut_off_knows_that_it_has_an_unanswered_append(
+    log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    meta, lost = log.client.meta, list[pb.Response]()
+    monkeypatch.setattr(ForwardedSession, "frame", lambda session, frame: lost.extend(frame.responses))
+    storing = asyncio.ensure_future(store(log.file, 100, b"b" * 100))
+    await until(lambda: any(response.attr for response in lost))
+    await equal(log.source, log.mirror)
+    reconnects = meta.connector.reconnects
+    await log.source_running.aclose()
+    await until(lambda: meta.connector.reconnects > reconnects and meta.connected)
+    size = await log.size()
+    monkeypatch.undo()
+    async with serving(tmp_path / "home", volume=False, listen=log.source.listen, admin=log.source.admin):
+        await storing
+        await log.client.close()
+    assert size == 200
