@@ -63,8 +63,8 @@ class OpenInodes:
     def old_size(self, ino: int) -> int:
         return self._ends.old_sizes.get(ino, 0)
 
-    def is_dropping(self, ino: int) -> bool:
-        return self._pages.has(ino)
+    def dropped(self, ino: int) -> asyncio.Future[None] | None:
+        return self._pages.dropped(ino)
 
     def raise_size(self, ino: int, size: int) -> bool:
         key = object()  # an earlier notification may still be waiting for a page

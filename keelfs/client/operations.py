@@ -141,8 +141,8 @@ class KernelFiles(Protocol):
     def forget_old_size(self, ino: int) -> None:
         """Record that the kernel has the true size."""
 
-    def is_dropping(self, ino: int) -> bool:
-        """Whether the kernel may still have old pages."""
+    def dropped(self, ino: int) -> asyncio.Future[None] | None:
+        """Return a future that completes when the kernel has dropped the file's old pages, or None if it has."""
 
     def raise_size(self, ino: int, size: int) -> bool:
         """Raise the kernel's size to `size`, unless it is larger. Returns False if that may not have happened yet."""

@@ -237,7 +237,7 @@ class Attributes:
         file = self._files.get(request.setattr.ino)
         if file is None:
             return await self._send(request)
-        return await result_of(file.shown(await self._change_open(file, request, caller, fh)))
+        return await result_of(file.shown(await self._change_open(file, request, caller, fh), is_change=True))
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller, fh: int) -> Awaitable[Attr]:
         change = request.setattr

@@ -29,7 +29,7 @@ from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
-from keelfs.client.files.kernel_file import PAGE_BYTES, may_continue
+from keelfs.client.files.kernel_file import PAGE_BYTES, access_of, may_continue
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
@@ -95,11 +95,11 @@ class FileIo:
                     attr = await self._cut(file, flags, caller)
                 else:
                     await self._ensure_watch(file, tick)
-            shown = await result_of(file.shown(attr))
+            shown = await result_of(file.shown(attr, is_change=True))
         except BaseException:
             self._table.closed(file)
             raise
-        self._track_created(file, shown)
+        self._track_created(file, shown, flags)
         return shown, self._opened(file, flags, attr)
 
     async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
@@ -141,7 +141,7 @@ class FileIo:
         # class.
         if not flags & os.O_EXCL:
             file.data.parent = parent
-        self._track_created(file, attr)
+        self._track_created(file, attr, flags)
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
@@ -153,7 +153,7 @@ class FileIo:
             if opened is not None:
                 return opened
         elif attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
-            self._track_size(self._files[ino], attr)
+            self._track_size(self._files[ino], attr, flags)
             return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
@@ -171,7 +171,7 @@ class FileIo:
             raise
         opened = self._opened(file, flags, attr)
         if flags & os.O_ACCMODE:
-            self._track_size(file, checked)
+            self._track_size(file, checked, flags)
         return opened
 
     async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
@@ -274,7 +274,7 @@ class FileIo:
         # This lets direct writes be short, and run in parallel.
         return flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
 
-    def _track_size(self, file: OpenFile, checked: Attr | None) -> None:
+    def _track_size(self, file: OpenFile, checked: Attr | None, flags: int) -> None:
         """Find the bounds of the kernel's size for a new writer, which may append at any time (kernel_file.py).
 
         `checked` are the cached attributes from before the open, which the kernel has got for its permission check.
@@ -282,17 +282,22 @@ class FileIo:
         in_kernel = self._cache.kernel_file(file)
         if in_kernel is None:
             return
+        in_kernel.has_appenders |= bool(flags & os.O_APPEND)
+        in_kernel.access = in_kernel.access or access_of(file.attr)
         has_writers = file.opens - file.readers > 1
         if in_kernel.ceiling is None and checked is not None and not has_writers:
             in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
         # Until the old pages are gone, a larger size would let readers see the zeros after the old end.
-        if file.opens == 1 or not in_kernel.kernel.is_dropping(file.ino):
+        if file.opens == 1 or in_kernel.kernel.dropped(file.ino) is None:
             in_kernel.raise_size(file.size, has_writers=has_writers)
 
-    def _track_created(self, file: OpenFile, attr: Attr) -> None:
+    def _track_created(self, file: OpenFile, attr: Attr, flags: int) -> None:
         """Record the size in the answer to a create, which the kernel always accepts."""
         in_kernel = self._cache.kernel_file(file)
-        if in_kernel is not None and file.opens == 1:
+        if in_kernel is None:
+            return
+        in_kernel.has_appenders |= bool(flags & os.O_APPEND)
+        if file.opens == 1:
             in_kernel.note_resized(size_of(attr))
 
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:

@@ -11,16 +11,22 @@ grants a lock (locks.py).
 
 from __future__ import annotations
 
+import asyncio
 import mmap
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.client.attr import Attr
 from keelfs.client.operations import KernelFiles
 
 PAGE_BYTES: Final = mmap.PAGESIZE
 #: The kernel splits a direct write after 256 pages or segments, and O_DIRECT needs at least 512 bytes in each.
 _DIRECT_PART_MIN_BYTES: Final = 256 * 512
+#: How long an answer waits for a running append. It may be waiting for itself, because lseek(2) locks the inode too.
+_BARRIER_S: Final = 0.1
+_DROP_S: Final = 5.0
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +39,8 @@ class KernelFile:
     ceiling: int | None = None  # None if unknown
     gap: range = range(0)  # sizes within the bounds that the kernel cannot have
     is_too_large: bool = False  # a lock is held, but the size could not be lowered
+    has_appenders: bool = False
+    access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
 
     def may_have_size(self, offset: int, size: int) -> bool:
@@ -60,6 +68,7 @@ class KernelFile:
         if offset == size:
             self.ceiling = size
             self.is_too_large = False
+        self.has_appenders = True
         self.appended_end = offset + length
         self._allow(self.appended_end)
 
@@ -101,6 +110,22 @@ class KernelFile:
         elif not has_writers or self.kernel.start_barrier(self.ino) is None:
             self.floor = size  # no append is in progress that could have used the old size
 
+    async def raise_between_appends(self, size: Callable[[], int]) -> None:
+        """Raise the kernel's size to `size()`, and wait for an append that may have used the old size.
+
+        Such an append copies its data into pages that now lie within the file, where they hide what another mount has appended.
+        The mount drops them only when it gets the WRITE. If the answer to a GETATTR raised the size, its reader could run
+        before that. The window is wide, because the kernel sends a GETXATTR after it has chosen the offset (kiocb_modified).
+        """
+        if (dropped := self.kernel.dropped(self.ino)) is not None:
+            await asyncio.wait([dropped], timeout=_DROP_S)
+            if not dropped.done():  # the driver makes the kernel ignore the answer
+                return
+        new_size = size()
+        self.raise_size(new_size, has_writers=True)
+        if self.floor < new_size and (barrier := self.kernel.start_barrier(self.ino)) is not None:
+            await asyncio.wait([barrier], timeout=_BARRIER_S)
+
     async def lower_size(self, size: int) -> bool:
         """Lower the kernel's size to `size` if it may be larger. Returns False if that has failed."""
         ceiling = self.ceiling
@@ -112,6 +137,11 @@ class KernelFile:
             self.ceiling = size
             self.kernel.forget_old_size(self.ino)
         return kernel_size is not None
+
+
+def access_of(attr: Attr) -> tuple[int, int, int]:
+    fields = attr.fields
+    return fields.mode, fields.uid, fields.gid
 
 
 def may_continue(offset: int, length: int, flags: int) -> bool:

@@ -159,10 +159,10 @@ class MetadataCache:
         file = self.files.get(attr.ino)
         return attr if file is None else file.local(attr)
 
-    async def shown(self, attr: Attr) -> Attr:
+    async def shown(self, attr: Attr, *, is_change: bool = False) -> Attr:
         """Return the attributes for a program (OpenFile.shown)."""
         file = self.files.get(attr.ino)
-        return attr if file is None else await result_of(file.shown(attr))
+        return attr if file is None else await result_of(file.shown(attr, is_change=is_change))
 
     def committed(self, attr: Attr, moved: bool = False) -> None:
         """Cache the attributes that a commit of this mount has returned. See DataPath.on_commit for `moved`.

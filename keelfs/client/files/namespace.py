@@ -192,7 +192,7 @@ class Namespace:
         file = self._files.get(ino)
         if file is not None:
             file.unlinked = False
-        return await self._cache.shown(attr)
+        return await self._cache.shown(attr, is_change=True)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> str:
         """Clone a file or a tree, and return the encoded Losses. Only the Python API calls this."""

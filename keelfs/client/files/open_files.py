@@ -23,7 +23,7 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
-from keelfs.client.files.kernel_file import KernelFile
+from keelfs.client.files.kernel_file import KernelFile, access_of
 from keelfs.client.operations import FIXED_FL, DirItem
 from keelfs.objects.slices import ChunkMap
 
@@ -137,13 +137,30 @@ class OpenFile:
             if self.in_kernel is not None:
                 self.in_kernel.note_size(self.size)
 
-    def shown(self, attr: Attr) -> Attr | Awaitable[Attr]:
-        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt."""
-        return self._resolved(attr) if self.is_size_in_doubt else self.local(attr)
+    def shown(self, attr: Attr, *, is_change: bool = False) -> Attr | Awaitable[Attr]:
+        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt.
 
-    async def _resolved(self, attr: Attr) -> Attr:
-        await self.resolve_size()
+        `is_change` is true for the answer to a change, which cannot coincide with a write.
+        """
+        if self.is_size_in_doubt or (not is_change and self._exposes_appends(attr)):
+            return self._show_later(attr, is_change=is_change)
         return self.local(attr)
+
+    async def _show_later(self, attr: Attr, *, is_change: bool) -> Attr:
+        await self.resolve_size()
+        exposes_appends = not is_change and self._exposes_appends(attr)
+        shown = self.local(attr)
+        if exposes_appends and self.in_kernel is not None:
+            await self.in_kernel.raise_between_appends(lambda: self.size)
+        return shown
+
+    def _exposes_appends(self, attr: Attr) -> bool:
+        """Return whether these attributes could let a reader see a running append (KernelFile.raise_between_appends)."""
+        in_kernel = self.in_kernel
+        if in_kernel is None or not (in_kernel.has_appenders and self.is_read and self.opens > self.readers):
+            return False
+        # Raising the size makes the kernel ignore the answer, which must not happen to a new mode or owner.
+        return self.size > in_kernel.floor and access_of(attr) == in_kernel.access
 
     async def resolve_size(self) -> None:
         """Ask the service if `size` is in doubt."""
@@ -155,7 +172,9 @@ class OpenFile:
     def listed(self, attr: Attr) -> Attr | None:
         """Return the attributes for a listing, or None if the size is not certain. The reader then looks the file up."""
         is_ahead = self.dirty and data_version_of(attr) > self.data.version
-        return None if is_ahead or self.is_size_in_doubt else self.local(attr)
+        if is_ahead or self.is_size_in_doubt or self._exposes_appends(attr):
+            return None
+        return self.local(attr)
 
     @property
     def is_size_in_doubt(self) -> bool:
@@ -166,6 +185,7 @@ class OpenFile:
         shown = self._with_writes(attr)
         if self.in_kernel is not None:
             self.in_kernel.note_sent(size_of(shown))
+            self.in_kernel.access = access_of(shown)
         return shown
 
     def _with_writes(self, attr: Attr) -> Attr:
