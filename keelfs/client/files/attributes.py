@@ -249,10 +249,8 @@ class Attributes:
         return self._after_commit(file, request)
 
     async def _send(self, request: pb.Request) -> Attr:
-        is_resized = request.setattr.valid & FATTR_SIZE
         attr = await self._send_change(request)
-        if is_resized:
-            self._cache.resized(attr)
+        if request.setattr.valid & FATTR_SIZE:
             await self._cache.visible(attr.ino)
         return attr
 
@@ -260,9 +258,12 @@ class Attributes:
         while True:
             tick = self._attrs.tick
             response = await self._meta.change(request)
-            attr = self._cache.learn(response.attr, tick)
-            if not response.has_more:  # a long file is truncated in several steps
-                return attr
+            if response.has_more:  # a long file is truncated in several steps
+                self._cache.learn(response.attr, tick)
+            elif request.setattr.valid & FATTR_SIZE:
+                return self._cache.resized(request.setattr.ino, response.attr, tick)
+            else:
+                return self._cache.learn(response.attr, tick)
 
     async def _after_commit(self, file: OpenFile, request: pb.Request) -> Attr:
         """Store written data first, so that its commit does not undo the change."""

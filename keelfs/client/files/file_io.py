@@ -89,12 +89,13 @@ class FileIo:
         # If an invalidation overtook the answer, the file was not open yet and could not be marked as stale. So mark it now.
         file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
-            if response.existed:
+            if response.existed and flags & os.O_TRUNC:
                 await self._require_open(attr, flags, caller)
-                if flags & os.O_TRUNC:
-                    attr = await self._cut(file, flags, caller)
-                else:
-                    await self._ensure_watch(file, tick)
+                attr = await self._cut(file, flags, caller)
+            elif response.existed:
+                # The watch comes first. During any other wait, an answer could replace the attributes without a comparison.
+                await self._ensure_watch(file, tick)
+                await self._require_open(attr, flags, caller)
         except BaseException:
             self._table.closed(file)
             raise
@@ -659,17 +660,17 @@ class FileIo:
 
         Dirty data is stored first, because the change must apply on top of it, and later commits must not set the times back.
         """
-        if file.dirty:
-            await file.store()
-        tick = self._attrs.tick
         try:
+            if file.dirty:
+                await file.store()
+            tick = self._attrs.tick
             response = await self._meta.change(change)
         except BaseException:
             file.stale = True
+            # The kernel keeps its pages if a call fails, although this step or an earlier one may have taken effect.
+            self._cache.drop_wrong_pages(file.ino)
             raise
-        attr = self._cache.learn(response.attr, tick)
-        self._cache.resized(attr)
-        return attr, response
+        return self._cache.resized(file.ino, response.attr, tick), response
 
     # seeking
 

@@ -104,6 +104,7 @@ class FileTable:
         ino = attr.ino
         file = self._files.get(ino)
         if file is None:
+            self._cache.check_pages(ino, attr)
             file = self._files[ino] = OpenFile(ino, self._cache.data, attr, attr.version)
         file.opens += 1
         return file

@@ -92,7 +92,8 @@ class MetadataCache:
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
         self.repeated_lookups = RepeatedLookups(meta)
-        #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
+        #: inode -> data_version of the pages that the kernel may hold. An open file's pages are always watched, so this mount's
+        #: changes keep its entry current. A closed file's entry may be outdated (`check_pages`).
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
@@ -186,14 +187,29 @@ class MetadataCache:
             self._wrote(ino, attr)
 
     def drop_wrong_pages(self, ino: int) -> None:
-        """Drop the kernel's pages of a file, because they hold discarded data, or appended data at the wrong offset."""
+        """Drop the kernel's pages of a file, because this mount's own change has not turned out as the kernel assumes."""
         self.pages.drop(ino)
         if self.kernel is not None:
             self.kernel.invalidate_inode(ino, data=True, old_size=self.shown_size(ino))
 
-    def resized(self, attr: Attr) -> None:
-        """Record this mount's change of a size or a range. The kernel has already dropped the pages concerned."""
-        self._wrote(attr.ino, attr)
+    def check_pages(self, ino: int, current: Attr | None) -> None:
+        """Forget the version of a closed file's pages unless `current` confirms it. The next open then drops the pages.
+
+        These pages outlast their watch, so they may have missed changes. Without this check, a change by this mount would mark
+        them as current.
+        """
+        if current is None or self.pages.get(ino) != current.data_version:
+            self.pages.drop(ino)
+
+    def resized(self, ino: int, raw: bytes, tick: int) -> Attr:
+        """Like `learn`, for this mount's change of a size or a range. The kernel itself drops the pages concerned."""
+        if ino not in self.files:
+            # Cached attributes are watched, and notifications precede answers. So if the attributes are still cached, the
+            # change has started from their version.
+            self.check_pages(ino, self.attrs.get(ino))
+        attr = self.learn(raw, tick)
+        self._wrote(ino, attr)
+        return attr
 
     def _wrote(self, ino: int, attr: Attr) -> None:
         if self.pages.get(ino) is not None:

@@ -23,7 +23,7 @@ from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
-from keelfs.client.operations import Caller
+from keelfs.client.operations import FATTR_SIZE, AttrChanges, Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
@@ -84,14 +84,23 @@ class Mount:
         await write(self.fs, attr.ino, opened.fh, 0, data)
         await close(self.fs, attr.ino, opened.fh)
 
-    async def read(self, path: str) -> bytes | None:
+    async def read(self, path: str, pages: dict[int, bytes] | None = None) -> bytes | None:
+        """Read a file. `pages` stands for the page cache, which answers instead if the open lets the kernel keep it."""
         attr = await self.find(path)
         if attr is None:
             return None
         opened = await answer(self.fs.io.open(attr.ino, os.O_RDONLY, USER))
         data = await read(self.fs, attr.ino, opened.fh, 0, 1 << 24)
         await close(self.fs, attr.ino, opened.fh)
-        return data
+        if pages is None:
+            return data
+        if not opened.keep_cache:
+            pages.pop(attr.ino, None)
+        return pages.setdefault(attr.ino, data)
+
+    async def truncate(self, path: str, size: int) -> None:
+        changes = AttrChanges(FATTR_SIZE, *[0] * 7)._replace(size=size)
+        await answer(self.fs.attributes.setattr(await self.ino(path), changes, None, USER))
 
     async def rename(self, path: str, target: str, flags: int = 0) -> None:
         await answer(self.fs.names.rename(*await self.place(path), *await self.place(target), flags, USER))
@@ -199,18 +208,21 @@ async def change_and_check(both: Scene, rng: random.Random, worker: int, steps: 
     """Make random changes on either mount, and check each on a random mount. Workers share directories, but not names."""
     paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
     files: dict[str, bytearray] = {}
+    pages: dict[Mount, dict[int, bytes]] = {both.one: {}, both.two: {}}
     mount = both.one
     for step in range(steps):
         if rng.random() < 0.15:
             mount = rng.choice((both.one, both.two))
-        (path, target), kind = rng.sample(paths, 2), rng.randrange(6)
+        (path, target), kind = rng.sample(paths, 2), rng.randrange(7)
         data = rng.randbytes(rng.choice((0, 10, 5000, 70_000)))
         if path not in files or kind == 0:
             await mount.write(path, data)
             files.setdefault(path, bytearray())[:] = data
+            pages[mount].pop(await mount.ino(path), None)
         elif kind == 1:
             await mount.write(path, data, os.O_APPEND)
             files[path] += data
+            pages[mount].pop(await mount.ino(path), None)
         elif kind == 2 and files.get(target) is not files[path]:
             await mount.rename(path, target)
             files[target] = files.pop(path)
@@ -220,8 +232,10 @@ async def change_and_check(both: Scene, rng: random.Random, worker: int, steps: 
         elif kind == 4:
             await mount.unlink(path)
             del files[path]
+        elif kind == 5:
+            await rng.choice((both.one, both.two)).truncate(path, len(files[path]))  # the kernel keeps its pages
         observer = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
         for name in (path, target):
             attr = await observer.find(name)
             assert (attr and attr.fields.size) == (len(files[name]) if name in files else None), (worker, step, kind, name)
-            assert await observer.read(name) == files.get(name), (worker, step, kind, name)
+            assert await observer.read(name, pages[observer]) == files.get(name), (worker, step, kind, name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 from collections.abc import AsyncIterator
@@ -11,16 +12,19 @@ from pathlib import Path
 import pytest
 
 from keelfs.base import eager
+from keelfs.base.errors import Refusal
 from keelfs.client.attr import Attr
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.lease import demand
 from keelfs.client.operations import FATTR_MODE, AttrChanges
 from keelfs.core import footprint
+from keelfs.core.ops.fallocate import KEEP_SIZE, PUNCH_HOLE
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.serving import queries
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR
 from tests.kit.budget import Budget
-from tests.kit.client.kernel_calls import answer, close, names, read, walk
+from tests.kit.client.kernel_calls import answer, close, names, read, refusal, walk, write
 from tests.kit.client.local_mount import USER, Kernel
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, change_and_check, scene
@@ -90,6 +94,126 @@ async def test_closed_files_keep_their_pages_unless_they_have_changed(both: Scen
     assert both.one.fs.cache.kernel.directories == [both.one.fs.root]
     assert await open_all_files(both.one) == [name != "f0" for name in FILES]
     assert await both.one.read("f0") == b"longer"
+
+
+async def miss_a_write(both: Scene, pages: dict[int, bytes]) -> None:
+    """Let `one` cache the pages of `f0` and lose their watch, and then let `two` overwrite the file."""
+    assert await both.one.read("f0", pages) == b"old"
+    use_up_credit(both)
+    await both.two.write("new")
+    await both.two.write("f0", b"new")
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "link", "rename", "open by the mount"])
+async def test_a_truncation_does_not_revive_pages_that_have_missed_a_write(both: Scene, meanwhile: str) -> None:
+    pages: dict[int, bytes] = {}
+    await both.one.mkdir("d")
+    await miss_a_write(both, pages)
+    path = "d/f0" if meanwhile in ("link", "rename") else "f0"
+    if meanwhile == "link":
+        await both.one.link("f0", path)
+    elif meanwhile == "rename":
+        await both.one.rename("f0", path)
+    fh = await both.one.fs.io.open_own(await both.one.ino(path)) if meanwhile == "open by the mount" else 0
+    await both.one.truncate(path, 3)
+    if fh:
+        await close(both.one.fs, await both.one.ino(path), fh)
+    assert await both.one.read(path, pages) == b"new"
+
+
+async def test_a_truncation_under_a_lease_does_not_revive_pages_that_have_missed_a_write(tmp_path: Path) -> None:
+    pages: dict[int, bytes] = {}
+    async with scene(tmp_path) as both:
+        await both.one.mkdir("d")
+        await both.one.write("d/f", b"old")
+        assert await both.one.read("d/f", pages) == b"old"
+        leader = both.harness.server.leader_state
+        await both.one.sync()
+        leader.tables.interest.evict({leader.sessions.get(both.one.meta.session_id).stream: 0})
+        await both.two.write("d/f", b"new")
+        await both.one.take("d")
+        assert await both.one.holds("d/f")
+        await both.one.truncate("d/f", 3)
+        assert await both.one.read("d/f", pages) == b"new"
+
+
+@pytest.mark.parametrize("first", ["truncation", "write"])
+async def test_a_truncation_does_not_hide_a_write_in_the_same_log_entry(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    """Both changes have the same version, and the write ends the watch instead of sending an invalidation."""
+    pages: dict[int, bytes] = {}
+    assert await both.one.read("f0", pages) == b"old"
+    ino = await both.two.ino("f0")
+    fh = (await both.two.fs.io.open(ino, os.O_WRONLY, USER)).fh
+    await write(both.two.fs, ino, fh, 0, b"new")
+    submitted, submit = [], Writes.submit
+    with monkeypatch.context() as patch:
+        patch.setattr(Writes, "submit", lambda *arguments: submitted.append(arguments))
+        truncating = eager.start(both.one.truncate("f0", 3))
+        await until(lambda: len(submitted) == 1)
+        closing = eager.start(close(both.two.fs, ino, fh))
+        await until(lambda: len(submitted) == 2)
+    use_up_credit(both)
+    for arguments in submitted if first == "truncation" else reversed(submitted):
+        submit(*arguments)
+    await asyncio.gather(truncating, closing)
+    assert await both.one.read("f0", pages) == b"new"
+
+
+async def test_a_truncation_keeps_pages_that_are_current(both: Scene) -> None:
+    await open_all_files(both.one)
+    use_up_credit(both)
+    await both.two.write("new")
+    for name in FILES:
+        await both.one.truncate(name, 3)
+    assert all(await open_all_files(both.one))
+
+
+async def test_a_hole_that_fails_after_its_first_step_drops_the_pages(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel drops the pages of the range only if the whole call succeeds."""
+    ino = await both.one.ino("f0")
+    fh = (await both.one.fs.io.open(ino, os.O_RDWR, USER)).fh
+    send = both.one.meta.change
+
+    async def punch_only_the_first_byte(request: pb.Request) -> pb.Response:
+        if request.fallocate.offset:
+            raise Refusal(errno.ENOSPC)
+        request.fallocate.length = 1
+        return await send(request)
+
+    invalidations(both.one, ino)
+    with monkeypatch.context() as patch:
+        patch.setattr(both.one.meta, "change", punch_only_the_first_byte)
+        assert await refusal(both.one.fs.io.fallocate(ino, fh, 0, 3, PUNCH_HOLE | KEEP_SIZE, USER)) == errno.ENOSPC
+    assert invalidations(both.one, ino) == [True]
+    assert await read(both.one.fs, ino, fh) == b"\0ld"
+
+
+async def test_a_create_that_waits_for_a_permission_check_keeps_no_stale_pages(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The end of the watch overtakes the create's answer, and another call learns the new version during the check."""
+    one = both.one
+    assert await one.read("f0") == b"old"
+    create, require_open = one.fs.names.create, one.fs.io._require_open
+
+    async def overtaken_create(*arguments):
+        created = await create(*arguments)
+        use_up_credit(both)
+        await both.two.write("new")
+        await both.two.write("f0", b"new")
+        one.fs.cache.attrs.drop(created[0].ino)  # as `learn` does with an overtaken answer
+        return created
+
+    async def slow_check(attr, *arguments):
+        await one.fs.attributes.ask_server(attr.ino)
+        await require_open(attr, *arguments)
+
+    monkeypatch.setattr(one.fs.names, "create", overtaken_create)
+    monkeypatch.setattr(one.fs.io, "_require_open", slow_check)
+    _, opened = await one.fs.io.create(one.fs.root, b"f0", 0o644, 0, os.O_RDONLY, USER)
+    assert not opened.keep_cache
 
 
 async def test_open_files_keep_their_pages_until_they_change(both: Scene) -> None:
