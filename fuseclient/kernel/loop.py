@@ -606,6 +606,7 @@ class KernelDriver:
         self._identifies_callers = agreed.has(InitFlag.ALLOW_IDMAP)
         self._routes = routes(agreed.flags)
         self._ctx.caches_listings = agreed.drops_listings
+        self._ctx.keeps_bypassed_pages = not agreed.has(InitFlag.DIRECT_IO_ALLOW_MMAP)  # both changed in Linux 6.6
         if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):
             self._ctx.limit_name_lifetime("before Linux 6.5")
         if self._meter is not None:

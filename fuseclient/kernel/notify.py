@@ -274,7 +274,7 @@ class KernelNotifier:
             self.invalidated.mark(ino)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages into which the kernel has copied a write that was refused, or that may go to another offset.
+        """Drop the pages of a write that was refused, may go to another offset, or has bypassed the page cache.
 
         Otherwise programs could read data that is not in the file. This returns when the drop has finished, or is blocked on
         the one page that the WRITE keeps locked. That page is incomplete, so it cannot be read.

@@ -79,6 +79,7 @@ class RouteContext:
         self.gated = self.notifier.gates.closed
         self.suid = suid
         self.caches_listings = False  # set by the driver, if the kernel supports it
+        self.keeps_bypassed_pages = False  # the kernel drops no pages for a write with FOPEN_DIRECT_IO; set by the driver
         self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
@@ -680,6 +681,9 @@ def _written(ctx: RouteContext, unique: int, ino: int, r: codec.Write, size: int
     ctx.totals.written_bytes += size
     # After this reply, the kernel ignores the end of the file in the READs that are in flight (file_ends.py).
     ctx.notifier.note_local_change(ino)
+    # An append overwrites nothing, and the client itself drops the old last page.
+    if ctx.keeps_bypassed_pages and r.mode & (os.O_DIRECT | os.O_APPEND) == os.O_DIRECT:
+        ctx.notifier.drop_written(ino, r.offset, size)
     # The kernel may truncate the file after a short direct write, as after a failed one (truncations.py).
     if size < r.size:
         ctx.note_failure(ino, r)

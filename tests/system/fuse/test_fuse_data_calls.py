@@ -336,6 +336,24 @@ def test_o_direct_writes_can_be_read_back(here: Path) -> None:
     os.close(fd)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_an_o_direct_write_replaces_cached_pages(cluster: Cluster, driver: str) -> None:
+    """Before Linux 6.6, the kernel itself keeps these pages."""
+    if driver == "pyfuse3":
+        pytest.importorskip("pyfuse3")
+    path = cluster.mount(driver, "--driver", driver) / f"overwritten through {driver}"
+    path.write_bytes(b"o" * 2 * PAGE)
+    with path.open("rb", buffering=0) as reader, mmap.mmap(-1, PAGE) as buffer:
+        assert reader.read() == b"o" * 2 * PAGE
+        buffer[:] = b"n" * PAGE
+        with open(os.open(path, os.O_WRONLY | os.O_DIRECT), "wb", buffering=0) as writer:
+            writer.write(buffer)
+            assert os.pread(reader.fileno(), PAGE, 0) == b"n" * PAGE
+    assert path.read_bytes() == b"n" * PAGE + b"o" * PAGE
+    cluster.unmount(driver)
+
+
 def test_shared_mappings_are_persisted_and_private_ones_are_not(cluster: Cluster, here: Path, second: Path) -> None:
     """msync stores a shared mapping. Both kinds show the effect of write(2) on pages that they have not modified."""
     there = second / here.relative_to(cluster.mountpoint) / "f"
