@@ -3,7 +3,7 @@
 Each row imports only from the rows below it:
 
     mount.py                               assembles a mount, and serves it
-    passthrough/                           local copies of whole files, which the kernel reads by itself
+    passthrough/                           local copies of a snapshot's files, which the kernel reads by itself
     takeover/, pyfuse3_driver.py           takeover of a live mount; the alternative libfuse driver
     kernel/, storing_status.py             the default driver, on /dev/fuse; progress for `keelfs umount`
     signals.py                             a mount's signal handling

@@ -242,7 +242,7 @@ async def _serve_parts(
     # A mount that another process has made keeps its options.
     is_read_only = config.mounts or options.read_only
     _check_idmap(config, options, meta.terms)
-    _check_direct_reads(config, meta.attachment)
+    _check_snapshot_options(config, meta.attachment)
     config = config.with_terms(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()
@@ -350,8 +350,14 @@ def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms:
         raise ClientError(message, exit_code=ExitCode.USAGE)
 
 
-def _check_direct_reads(config: MountConfig, attachment: Attachment) -> None:
-    """Raise ClientError if --direct-reads would apply to files that can grow."""
+def _check_snapshot_options(config: MountConfig, attachment: Attachment) -> None:
+    """Raise ClientError if --passthrough or --direct-reads would apply to files that can change."""
+    if config.passthrough_bytes and not attachment.snapshot:
+        raise ClientError(
+            "--passthrough works only on a mount of a snapshot, because open files would miss changes; run `keelfs snapshot "
+            "create` and mount URL@NAME, or remove `passthrough` from the options and the settings",
+            exit_code=ExitCode.USAGE,
+        )
     if config.direct_read_bytes and not attachment.snapshot:
         raise ClientError(
             "--direct-reads works only on a mount of a snapshot, because asynchronous reads would miss appended data; "
@@ -522,15 +528,14 @@ async def _kernel_driver(
 def _passthrough(
     config: MountConfig, meta: MetaClient, data: StoreDataPath, files: FileSystem, driver: Driver, operations: Operations
 ) -> contextlib.AbstractAsyncContextManager[None]:
-    if not isinstance(driver, KernelDriver):
+    if not isinstance(driver, KernelDriver) or not isinstance(operations, Junctions):  # SnapshotCalls gets no opens
         return contextlib.nullcontext()
     # A file that was read gets a passthrough copy only if it is small enough for all its blocks to still be on this machine.
     # Otherwise copying would download the blocks a second time.
     is_store_local = is_local(meta.settings.mirror_store or meta.settings.store_url)
     read_bytes = config.passthrough_bytes if is_store_local else config.cache.limit_bytes
     limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
-    wrap = operations.wrap if isinstance(operations, Junctions) else driver.wrap
-    return passing_through(files, driver, wrap, meta, limits, config.cache.directories[0], config.worker)
+    return passing_through(files, driver, operations, limits, config.cache.directories[0], config.worker)
 
 
 async def _set_read_ahead(driver: KernelDriver, mounted: kernel_mount.KernelMount) -> None:

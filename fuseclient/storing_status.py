@@ -64,8 +64,7 @@ class StoringStatus:
 
     async def _store(self) -> tuple[int, bool]:
         """Wait until all changes so far are durable. Returns the number of files that failed, and whether changes are lost."""
-        copies = self._top.files.copies
-        failed = [await copies.write_back()] if copies else []
+        failed: list[int] = []
 
         async def store(client: VolumeClient) -> None:
             failed.append(await client.files.cache.data.store())
@@ -75,4 +74,4 @@ class StoringStatus:
             await (store(self._top) if self.attached is None else self.attached.sync(store))
         except FsError:
             return sum(failed), True
-        return sum(failed), any(part is not None and part.has_lost for part in (copies, self.attached))
+        return sum(failed), self.attached is not None and self.attached.has_lost

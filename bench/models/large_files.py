@@ -13,7 +13,7 @@ from typing import Final
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s
 from bench.models.link import STORE
-from bench.models.site import Site
+from bench.models.site import VOLUME, Site
 
 _WARM_MIB: Final = 512
 _COLD_MIB: Final = 768
@@ -46,10 +46,12 @@ def _warm_rates(site: Site, read: Callable[[Path, int], None], size: int, files:
 
 def warm(site: Site) -> Iterator[Figure]:
     size, name = site.settings.size(_WARM_MIB), "warm.safetensors"
-    (mount,) = site.mount([STORE], f"--passthrough={2 * size}")
-    local = site.fresh(name)
-    for path in (site.source / name, local):
+    local, models = site.fresh(name), site.source / "warm"
+    models.mkdir()
+    for path in (models / name, local):
         jobs.write_model(path, size)
+    site.keelfs(STORE, "snapshot", "create", models, "v1")
+    (mount,) = site.mount([STORE], f"--passthrough={2 * size}", volume=f"{VOLUME}/warm@v1")
     site.keelfs(STORE, "warmup", mount / name)
     for method, read in _readers().items():
         rates = _warm_rates(site, read, size, {"keelfs": mount / name, "local": local})

@@ -154,10 +154,6 @@ class KernelDriver:
         # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
         self._read: Callable[[], int | None] = functools.partial(io.FileIO(self.fd, closefd=False).readinto, buffer)
 
-    def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
-        """Send all requests to a wrapper of the operations. Call this before `serve`."""
-        self._ctx.operations = wrapper(self._ctx.operations)
-
     # --- lifetime
 
     async def serve(self) -> None:

@@ -1,1 +1,1 @@
-"""Plain copies of whole files on a local disk, which the kernel reads without the mount (docs/concepts/passthrough.md)."""
+"""Local copies of a snapshot's files, which the kernel reads without the mount (docs/concepts/passthrough.md)."""

@@ -1,42 +1,51 @@
-"""Manages a mount's local copies for passthrough: which files get a copy, how much space copies take, and their eviction.
+"""Manages the local copies of a snapshot's files: which files get a copy, how copies are verified, and their eviction.
 
 - A file gets a copy when it is warmed, or in the background after programs have read all of it.
 - A warmed file evicts the copies that were opened least recently. A file that was only read evicts only idle copies that were
   not warmed. Otherwise a data set that is larger than the size limit would be copied again in every training epoch.
-- A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. If there is no room, it stops
-  growing.
-- Creating and removing copies, and measuring free space, run in threads. So a disk that hangs blocks only the files that have a
-  copy on it.
+- A copy in use is never evicted, because the kernel cannot take a backing file away from a descriptor or a mapping.
+- The kernel reads a copy without checking it. So if any page of a copy has left memory, the next first open waits until the
+  mount has read the copy back and compared its checksum.
+- Creating, verifying and removing copies, and measuring free space, run in threads. So a disk that hangs blocks only the files
+  that have a copy on it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import errno
 import resource
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks, result_of
+from keelfs.client.attr import size_of, times_of
+from keelfs.client.files.open_files import OpenFile
+from keelfs.client.filesystem import FileSystem
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.passthrough.backing import Registrar
-from keelfs.fuseclient.passthrough.copy import LocalCopy, Parts
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.directory import CopyDirectory
 from keelfs.fuseclient.passthrough.handles import KernelHandles
-from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord
+from keelfs.fuseclient.passthrough.records import CopyRecord, PassthroughNotes
+
+T = TypeVar("T")
 
 #: Smaller files gain little, and each copy needs a descriptor.
 FILE_BYTES_MIN: Final = 4 << 20
 _COPIES_MAX: Final = 4096
+_STEP_BYTES: Final = 4 << 20
+_THREADS: Final = 4
 _IDLE_S: Final = 600.0
 _TICK_S: Final = 1.0
-_WRITE_BACK_TICKS: Final = 5
 _SWEEP_TICKS: Final = 60
 #: Permanent errors from registering a backing file, with advice for the user.
 _REMEDIES: Final = {
@@ -62,121 +71,107 @@ class CopyLimits:
     free_share: float = 0.0
 
 
+@dataclass(slots=True, eq=False)
+class LocalCopy:
+    """A file's local copy."""
+
+    ino: int
+    local: CopyFile
+    record: CopyRecord
+    used_s: float = 0.0  # when it was last opened
+    is_verified: bool = False  # this worker has written it, or compared its checksum
+    verifying: asyncio.Task[bool] | None = None
+
+
 class Copies:
-    """Creates, updates and evicts the local copies of one mount. `table` and `in_use` are keyed by inode."""
+    """Creates, verifies and evicts the local copies of one mount. `table` is keyed by inode."""
 
     def __init__(
-        self,
-        parts: Parts,
-        directory: CopyDirectory,
-        registrar: Registrar,
-        limits: CopyLimits,
+        self, files: FileSystem, records: PassthroughNotes, directory: CopyDirectory, registrar: Registrar, limits: CopyLimits
     ) -> None:
-        self.handles = KernelHandles(parts.records)
+        self.handles = KernelHandles(records)
         self.table: dict[int, LocalCopy] = {}
-        self.in_use: dict[int, LocalCopy] = {}
-        self._parts = parts
+        self._files = files
+        self._records = records
         self._directory = directory
         self._registrar = registrar
         self._limits = limits
+        self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="copy")
+        self._tasks = BackgroundTasks(awaited=True)
         self._count_max = min(_COPIES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._making: dict[int, asyncio.Task[bool]] = {}
-        self._reserved: dict[int, int] = {}  # the size that each copy has, or is about to have
+        self._reserved: dict[int, int] = {}  # the final size of each copy that is being made
         self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
         self._one_at_a_time = asyncio.Lock()
         self._is_supported = True
-        self._is_closing = False
         self._free_bytes = 0  # as last measured
         self._measuring: asyncio.Future[None] | None = None
         self._removals: set[asyncio.Future[None]] = set()
 
-    async def start(self, *, has_lost_session: bool) -> None:
-        """Take over the copies of earlier workers, and start the background work.
-
-        If the session of those workers was lost in a rollback of the cluster's state, copies that may be mapped for writing are
-        *fenced*: changes made through their mappings are discarded (copy.py).
-        """
-        for ino, record in self._parts.records.copies().items():
+    async def start(self) -> None:
+        """Take over the copies of earlier workers, and start the background work."""
+        for ino, record in self._records.copies().items():
             try:
-                await self._inherit(ino, record, has_lost_session)
-            except (FsError, OSError) as error:
-                self.table.pop(ino, None)
-                if self.handles.backing(ino):
-                    _log.error(
-                        "a passthrough copy is lost; its open descriptors will not show changes", ino=ino, why=str(error)
-                    )
-                else:
-                    self._parts.records.set_copy(ino, None)
-                    await self._parts.in_thread(partial(self._registrar.unregister, record.backing))
-        self._parts.start(self._run())
+                local = await self._in_thread(partial(CopyFile, self._directory.path / str(ino), is_new=False))
+            except OSError as error:
+                _log.warning("a passthrough copy is lost; new opens read through the mount", ino=ino, why=str(error))
+                if not self.handles.backing(ino):
+                    self._records.set_copy(ino, None)
+                    await self._in_thread(partial(self._registrar.unregister, record.backing))
+                continue
+            copy = self.table[ino] = LocalCopy(ino, local, record)
+            if not record.is_filled:
+                self._drop(copy)
+        self._start(self._run())
 
-    async def _inherit(self, ino: int, record: CopyRecord, has_lost_session: bool) -> None:
-        """Reopen the copy of an earlier worker, and keep it up to date if programs may still be using it."""
-        await self._measure()
-        path = self._directory.path / str(ino)
-        local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
-        copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
-        was_rolled_back = record.cluster != self._parts.cluster or self._parts.meta.connector.was_told_gone_back
-        if has_lost_session and was_rolled_back and record.is_exposed:
-            copy.update_record(is_fenced=True)
-        if self.handles.backing(ino) or record.is_exposed or local.has_users():
-            try:
-                fh = await self._parts.io.open_own(ino)
-            except FsError:
-                await self._parts.in_thread(partial(_discard, local))
-                raise
-            self.use(copy)
-            self._parts.table.release(ino, fh)
-            copy.schedule_round()
-        elif record.digest == CHANGING:
-            self.drop(copy)
-
-    @property
-    def has_lost(self) -> bool:
-        """Whether data that was written through a memory mapping has been discarded."""
-        return self._parts.records.has_lost
-
-    async def write_back(self) -> int:
-        """Write back the data that was written through memory mappings. Returns the number of files for which that failed."""
-        exposed = [] if self._is_closing else [copy for copy in self.in_use.values() if copy.local.is_exposed]
-        successes = await asyncio.gather(*[copy.write_back(partial(self._is_unmapped, copy)) for copy in exposed])
-        return successes.count(False)
-
-    async def close(self) -> bool:
-        """Write back and remove all copies at unmount. Returns whether all data written through mappings was stored."""
-        self._is_closing = True
-        stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
-        await self._parts.tasks.close()
+    async def close(self) -> None:
+        """Remove all copies at unmount."""
+        await self._tasks.close()
         # The threads must finish before their descriptors are closed.
-        await asyncio.to_thread(self._parts.threads.shutdown)
+        await asyncio.to_thread(self._threads.shutdown)
         for copy in self.table.values():
-            copy.end_use()
             copy.local.close()
         await asyncio.to_thread(self._directory.remove)
-        return all(stored) and not self.has_lost
 
-    # making and removing
+    def _start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a task in its own context, so the takeover records do not attribute its work to a request."""
+        return self._tasks.add(asyncio.get_running_loop().create_task(work, context=contextvars.Context()))
+
+    def _in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._threads, call)
+
+    def _save(self, copy: LocalCopy, record: CopyRecord) -> None:
+        """Replace a copy's record, also for the next worker."""
+        copy.record = record
+        self._records.set_copy(copy.ino, record)
+
+    @contextlib.asynccontextmanager
+    async def _opened(self, ino: int) -> AsyncIterator[OpenFile]:
+        fh = await self._files.io.open_own(ino)
+        try:
+            yield self._files.cache.files[ino]
+        finally:
+            self._files.table.release(ino, fh)
+
+    # making
 
     async def warm(self, ino: int) -> bool:
         """Give a file a copy if it qualifies and fits. Returns whether it has one."""
         has_copy = await asyncio.shield(self._make_once(ino, is_warmed=True))
-        if has_copy and ino in self.table:
-            self.table[ino].update_record(is_warmed=True)
+        if has_copy and (copy := self.table.get(ino)) is not None:
+            self._save(copy, copy.record._replace(is_warmed=True))
         return has_copy
 
     def is_filled(self, ino: int) -> bool:
-        return ino in self.table and self.table[ino].is_filled
-
-    def evict(self, ino: int) -> None:
-        """Remove a file's copy, unless it is in use."""
-        if ino in self.table and ino not in self.in_use:
-            self.drop(self.table[ino])
+        return ino in self.table and self.table[ino].record.is_filled
 
     def was_read(self, ino: int, size: int) -> None:
         """Schedule a copy of a file that programs have read completely, if the limits allow it."""
-        if size <= self._limits.read_bytes and ino not in self._waiting and len(self._waiting) < self._count_max:
+        if ino in self.table or ino in self._waiting:
+            return
+        if size <= self._limits.read_bytes and len(self._waiting) < self._count_max:
             self._waiting.add(ino)
-            self._parts.start(self._make_later(ino))
+            self._start(self._make_later(ino))
 
     async def _make_later(self, ino: int) -> None:
         async with self._one_at_a_time:
@@ -185,56 +180,52 @@ class Copies:
 
     def _make_once(self, ino: int, *, is_warmed: bool) -> asyncio.Task[bool]:
         if ino not in self._making:
-            self._making[ino] = self._parts.start(self._make(ino, is_warmed))
+            self._making[ino] = self._start(self._make(ino, is_warmed))
         return self._making[ino]
 
     async def _make(self, ino: int, is_warmed: bool) -> bool:
         try:
             if not self._is_supported or not self._limits.is_plain():
                 return False
-            with contextlib.ExitStack() as stack:
-                stack.callback(self._parts.table.release, ino, await self._parts.io.open_own(ino))
-                return await self.verified(ino) is not None or ino in self.table or await self._fill(ino, is_warmed)
+            async with self._opened(ino) as file:
+                return await self.verified(ino) is not None or await self._create(file, is_warmed)
         except (FsError, OSError) as error:
             _log.info("a file gets no passthrough copy", ino=ino, why=str(error))
             return False
         finally:
-            if ino not in self.table:
-                self._reserved.pop(ino, None)
+            self._reserved.pop(ino, None)
             del self._making[ino]
 
-    async def _fill(self, ino: int, is_warmed: bool) -> bool:
-        """Create and fill the copy of an open file. Returns False if the file does not qualify, does not fit, or changes."""
-        file = self._parts.cache.files[ino]
-        size = file.data.size
-        if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
+    async def _create(self, file: OpenFile, is_warmed: bool) -> bool:
+        """Create and fill the copy of an open file. Returns False if the file does not qualify, or does not fit."""
+        ino, (size, ctime_ns) = file.ino, _identity(file)
+        if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino):
             return False
-        await self._parts.in_thread(self._directory.renew)
+        await self._in_thread(self._directory.renew)
         await self._measure()
-        if not self._make_room(size, 1, is_warmed):
+        if not self._make_room(size, is_warmed):
             if is_warmed:
                 _log.warning("a warmed file gets no passthrough copy; raise --passthrough, or free space on the disk", ino=ino)
             return False
         self._reserved[ino] = size
         await self.removed()
-        local = await self._parts.in_thread(partial(CopyFile, self._directory.path / str(ino), is_new=True))
+        local = await self._in_thread(partial(CopyFile, self._directory.path / str(ino), is_new=True))
         try:
-            record = CopyRecord(await self._parts.in_thread(partial(self._register, local)), is_warmed)
+            backing = await self._in_thread(partial(self._register, local))
         except OSError as error:
-            await self._parts.in_thread(partial(_discard, local))
+            await self._in_thread(partial(_discard, local))
             if error.errno in _REMEDIES:
                 self._is_supported = False
                 _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
             raise
-        self._parts.records.set_copy(ino, record)
-        copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=False)
-        copy.used_s = time.monotonic()
-        if self._is_written(ino) or not await copy.schedule_round():  # from here on, a write drops the copy
-            self.drop(copy)
-        return self.table.get(ino) is copy
-
-    def _is_written(self, ino: int) -> bool:
-        return self.handles.has_writers(ino) or self._parts.cache.files[ino].dirty
+        copy = self.table[ino] = LocalCopy(ino, local, CopyRecord(backing, is_warmed, size, ctime_ns), time.monotonic())
+        self._save(copy, copy.record)
+        try:
+            await self._fill(copy, file)
+        except (FsError, OSError):
+            self._drop(copy)
+            raise
+        return True
 
     def _register(self, local: CopyFile) -> int:
         with local.for_kernel() as fd:
@@ -246,48 +237,113 @@ class Copies:
             raise OSError(errno.EINVAL, "a file lease was refused")
         return number
 
-    def _reserve(self, ino: int, size: int) -> bool:
-        """Reserve space for a copy of `size` bytes, and return whether it fits.
+    async def _fill(self, copy: LocalCopy, file: OpenFile) -> None:
+        """Write all of a file into its copy. The data path verifies the bytes that it returns. Raises FsError and OSError."""
+        size, checksum = copy.record.size, 0
+        for offset in range(0, size, _STEP_BYTES):
+            pieces = await result_of(file.data.read(offset, min(_STEP_BYTES, size - offset)))
+            checksum = await self._in_thread(partial(copy.local.write, offset, pieces, checksum))
+        _require_same(copy, file)
+        await self._in_thread(partial(copy.local.finish, size))
+        copy.is_verified = True
+        self._save(copy, copy.record._replace(is_filled=True, checksum=checksum))
 
-        Only a copy that is in use may grow beyond its reservation.
+    # verifying
+
+    async def verified(self, ino: int) -> LocalCopy | None:
+        """Return the copy of an open file, if it is complete and has the right bytes.
+
+        A bad copy is dropped. If handles use it, it is written again instead. Raises FsError if that fails.
         """
-        copy = self.table[ino]
-        extra_bytes = size - max(copy.local.size, self._reserved.get(ino, 0))
-        fits = extra_bytes <= 0 or (copy.is_in_use and self._make_room(extra_bytes, 0, is_warmed=True))
-        if fits:
-            self._reserved[ino] = size
-        return fits
+        copy = self.table.get(ino)
+        if copy is None or not copy.record.is_filled:
+            return None
+        if copy.verifying is None:
+            copy.verifying = self._start(self._verify(copy, self._files.cache.files[ino]))
+        if not await asyncio.shield(copy.verifying) and self.handles.backing(ino):
+            raise FsError(errno.EIO, "the file's passthrough copy is damaged; close the file in all programs, and try again")
+        copy.used_s = time.monotonic()
+        return copy if self.table.get(ino) is copy else None
 
-    def _make_room(self, size: int, count: int, is_warmed: bool) -> bool:
-        """Evict copies until `size` more bytes and `count` more copies fit. If they cannot, evict nothing and return False."""
+    async def _verify(self, copy: LocalCopy, file: OpenFile) -> bool:
+        """Check a copy, and repair or drop it if it is bad. Returns whether it can be used."""
+        try:
+            _require_same(copy, file)
+            if await self._is_intact(copy):
+                return True
+            if not self.handles.backing(copy.ino):
+                raise OSError(errno.EIO, "its contents have changed; check the disk of --cache-dir")
+            _log.warning("another program has written to an open passthrough copy; writing it again", ino=copy.ino)
+            async with self._opened(copy.ino) as reopened:  # the open that waits for this may be interrupted
+                await self._fill(copy, reopened)
+        except (FsError, OSError) as error:
+            _log.warning("cannot use a passthrough copy", ino=copy.ino, why=str(error))
+            if not self.handles.backing(copy.ino):
+                self._drop(copy)
+            return False
+        finally:
+            copy.verifying = None
+        return True
+
+    async def _is_intact(self, copy: LocalCopy) -> bool:
+        local = copy.local
+        if await self._in_thread(local.is_touched):
+            return False
+        # While the file is open, the kernel reads evicted pages back without asking. A check could not keep up with that.
+        if self.handles.backing(copy.ino):
+            return True
+        if copy.is_verified and await self._in_thread(local.is_in_memory):
+            return True
+        checksum = 0
+        for offset in range(0, copy.record.size, _STEP_BYTES):
+            checksum = await self._in_thread(partial(local.checksum, offset, _STEP_BYTES, checksum))
+        copy.is_verified = checksum == copy.record.checksum and local.size == copy.record.size
+        return copy.is_verified
+
+    # removing
+
+    def evict(self, ino: int) -> None:
+        """Remove a file's copy, unless it is in use."""
+        if ino in self.table and not self._is_in_use(self.table[ino]):
+            self._drop(self.table[ino])
+
+    def _is_in_use(self, copy: LocalCopy) -> bool:
+        """Return whether the mount is working on a copy, or a program has it open or mapped."""
+        if not copy.record.is_filled or copy.verifying is not None:
+            return True
+        return bool(self.handles.backing(copy.ino)) or copy.local.has_users()
+
+    def _make_room(self, size: int, is_warmed: bool) -> bool:
+        """Evict copies until one more of `size` bytes fits. If it cannot, evict nothing and return False."""
         sizes = {ino: copy.local.size for ino, copy in self.table.items()}
         reserved_bytes = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
         missing_bytes = size + reserved_bytes - min(self._limits.total_bytes - sum(sizes.values()), self._free_bytes)
-        excess_copies = len(self.table) + count - self._count_max
+        excess_copies = len(self.table) + 1 - self._count_max
         victims = []
         for copy in sorted(self.table.values(), key=lambda candidate: (candidate.record.is_warmed, candidate.used_s)):
             is_idle = not copy.record.is_warmed and time.monotonic() - copy.used_s > _IDLE_S
-            if (missing_bytes > 0 or excess_copies > 0) and copy.is_filled and not copy.is_in_use and (is_warmed or is_idle):
+            if (missing_bytes > 0 or excess_copies > 0) and (is_warmed or is_idle) and not self._is_in_use(copy):
                 victims.append(copy)
                 missing_bytes -= sizes[copy.ino]
                 excess_copies -= 1
         if missing_bytes > 0 or excess_copies > 0:
             return False
         for copy in victims:
-            self.drop(copy)
+            self._drop(copy)
         return True
 
-    def drop(self, copy: LocalCopy) -> None:
-        """Remove a copy. It must not be in use by a handle or a mapping."""
-        if self.table.get(copy.ino) is copy:
-            del self.table[copy.ino]
-            self.in_use.pop(copy.ino, None)
-            self._reserved.pop(copy.ino, None)
-            removal = self._parts.in_thread(partial(_unlink, copy.local))
-            self._removals.add(removal)
-            removal.add_done_callback(self._removals.discard)
-            self._parts.records.set_copy(copy.ino, None)
-            copy.close(self._registrar.unregister)
+    def _drop(self, copy: LocalCopy) -> None:
+        """Remove a copy that no handle and no thread uses, and free its space in the background."""
+        del self.table[copy.ino]
+        removal = self._in_thread(partial(_unlink, copy.local))
+        self._removals.add(removal)
+        removal.add_done_callback(self._removals.discard)
+        self._records.set_copy(copy.ino, None)
+        self._start(self._free(copy))
+
+    async def _free(self, copy: LocalCopy) -> None:
+        await self._in_thread(partial(self._registrar.unregister, copy.record.backing))
+        await self._in_thread(copy.local.close)
 
     async def removed(self) -> None:
         """Wait until the files of dropped copies are unlinked, so that their names can be reused."""
@@ -304,48 +360,8 @@ class Copies:
                 self._free_bytes = 0
 
         if self._measuring is None or self._measuring.done():
-            self._measuring = self._parts.in_thread(measure)
+            self._measuring = self._in_thread(measure)
         return asyncio.shield(self._measuring)
-
-    # use
-
-    async def verified(self, ino: int) -> LocalCopy | None:
-        """The copy of an open file, if it is complete and current. An outdated one is dropped, unless it is in use."""
-        copy = self.table.get(ino)
-        if copy is None or not copy.is_filled:
-            return None
-        is_current = await copy.caught_up()
-        if not copy.is_in_use and (not is_current or self._parts.cache.files[ino].dirty):
-            self.drop(copy)
-        copy.used_s = time.monotonic()
-        return copy if is_current and self.table.get(ino) is copy else None
-
-    def use(self, copy: LocalCopy) -> None:
-        copy.use()
-        self.in_use[copy.ino] = copy
-
-    def maintain(self, copy: LocalCopy, *, writes_back: bool = False) -> None:
-        """Start an update or a write-back of a copy in use, if one is needed. If the copy has no users left, end its use."""
-        ino, local = copy.ino, copy.local
-        if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
-            if copy.record.digest == CHANGING or self._parts.cache.files[ino].unlinked:
-                self.drop(copy)
-            elif not copy.is_busy:
-                del self.in_use[ino]
-                copy.end_use()
-        elif not copy.is_busy:
-            if local.is_exposed and (writes_back or self._is_unmapped(copy)):
-                copy.write_back(partial(self._is_unmapped, copy))
-            elif not copy.is_current:
-                copy.schedule_round()
-
-    async def end_fence(self, ino: int) -> None:
-        """Lift the fence of a copy now if no program has it open or mapped for writing any more."""
-        if (copy := self.in_use.get(ino)) is not None and copy.is_fenced and self._is_unmapped(copy):
-            await copy.write_back(partial(self._is_unmapped, copy))
-
-    def _is_unmapped(self, copy: LocalCopy) -> bool:
-        return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
 
     def _maintain_directory(self) -> None:
         """Mark this mount's directory as alive, and remove the directories of dead mounts. Blocks."""
@@ -357,16 +373,26 @@ class Copies:
         ticks = 0
         while True:
             if not ticks % _SWEEP_TICKS:
-                self._parts.in_thread(self._maintain_directory)
+                self._in_thread(self._maintain_directory)
             await asyncio.sleep(_TICK_S)
             ticks += 1
-            if self.table:  # keep the free space up to date, because a copy may have to grow
-                self._measure()
-            for copy in list(self.in_use.values()):
-                self.maintain(copy, writes_back=not ticks % _WRITE_BACK_TICKS)
             if not self._limits.is_plain():
                 for ino in list(self.table):
                     self.evict(ino)
+
+
+def _identity(file: OpenFile) -> tuple[int, int]:
+    """Return the file's size, and its ctime in nanoseconds."""
+    return size_of(file.attr), times_of(file.attr)[2]
+
+
+def _require_same(copy: LocalCopy, file: OpenFile) -> None:
+    """Raise FsError unless the copy was made from this file.
+
+    After a rollback, a new snapshot can have the name and the inode numbers of the mounted one.
+    """
+    if _identity(file) != (copy.record.size, copy.record.ctime_ns):
+        raise FsError(errno.ESTALE, "the copy is from an earlier snapshot")
 
 
 def _unlink(local: CopyFile) -> None:

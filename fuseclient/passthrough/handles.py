@@ -7,9 +7,6 @@ whole lifetime in the kernel.
 
 from __future__ import annotations
 
-import os
-
-from keelfs.client.files.open_files import flags_of
 from keelfs.fuseclient.passthrough.records import PassthroughNotes
 
 
@@ -29,9 +26,6 @@ class KernelHandles:
         """The backing file that the next open must name; 0 if no handle has one."""
         handles = self._backings.get(ino)
         return next(iter(handles.values())) if handles else 0
-
-    def has_writers(self, ino: int) -> bool:
-        return any(flags_of(fh) & os.O_ACCMODE for fh in self._backings.get(ino, ()))
 
     def add(self, ino: int, fh: int, backing: int) -> None:
         self._records.opened(fh, ino, backing)

@@ -3,29 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from keelfs.base.log import get_logger
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import Operations
-from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.junctions.routing import Junctions
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, BrokerClient
 from keelfs.fuseclient.passthrough.calls import PassthroughCalls
 from keelfs.fuseclient.passthrough.copies import Copies, CopyLimits
-from keelfs.fuseclient.passthrough.copy import Parts
 from keelfs.fuseclient.passthrough.directory import CopyDirectory, new_path
 from keelfs.fuseclient.passthrough.records import PassthroughNotes
 
 if TYPE_CHECKING:
     from keelfs.fuseclient.takeover.worker import Worker
-
-_THREADS: Final = 4
 
 _log = get_logger(__name__)
 
@@ -34,28 +28,25 @@ _log = get_logger(__name__)
 async def passing_through(
     files: FileSystem,
     driver: KernelDriver,
-    wrap: Callable[[Callable[[Operations], Operations]], None],
-    meta: MetaClient,
+    operations: Junctions,
     limits: CopyLimits,
     cache_dir: Path,
     worker: Worker | None,
 ) -> AsyncIterator[None]:
     """Provide passthrough while the context is open. Enter it before the first request.
 
-    `wrap` installs a wrapper around the operations of `files`. After an exception, the copies are kept for the next worker.
+    `files` is the top volume of `operations`. After an exception, the copies are kept for the next worker.
     """
     records = PassthroughNotes(None if worker is None else worker.records.notes)
     directory = _directory(records, limits, cache_dir, continues=worker is not None and worker.continues)
     if directory is None:
         yield
         return
-    threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="copy")
-    parts = Parts(meta, files.cache, files.io, files.table, MetaSliceService(meta), records, threads)
-    copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
-    wrap(lambda inner: PassthroughCalls(inner, files, copies))
-    await copies.start(has_lost_session=files.reopening.has_lost_session)
+    copies = files.copies = Copies(files, records, directory, _registrar(driver, worker), limits)
+    operations.wrap(lambda inner: PassthroughCalls(inner, files, copies))
+    await copies.start()
     yield
-    files.has_lost |= not await copies.close()
+    await copies.close()
 
 
 def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:

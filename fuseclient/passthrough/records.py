@@ -1,7 +1,6 @@
 """Saves the state of passthrough for the next worker, as notes in the takeover records.
 
-Handles get their own notes here, because the main records are not enough: they drop a handle whose writes were lost, although
-the kernel still has that handle open.
+Handles get their own notes here, because the main records do not say which backing file a handle has.
 """
 
 from __future__ import annotations
@@ -14,31 +13,26 @@ from typing import Final, NamedTuple
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 _DIRECTORY: Final = b"passthrough"
-_LOSS: Final = b"pl"
 _COPY: Final = b"pc"  # followed by the inode
 _HANDLE: Final = b"ph"  # followed by the handle
 _NUMBER: Final = struct.Struct("<Q")
-_COPY_VALUE: Final = struct.Struct("<i??32s?I")
+_COPY_VALUE: Final = struct.Struct("<i?Qq?I")
 _HANDLE_VALUE: Final = struct.Struct("<Qi")  # inode, backing file
-
-#: The digest of a copy whose contents match no committed layout.
-CHANGING: Final = bytes(32)
 
 
 class CopyRecord(NamedTuple):
     """The takeover note of one copy.
 
-    `backing` is the kernel's number of the backing file. `digest` is the `FileLayout.digest` of the file version that the copy
-    holds. copy.py explains `is_exposed` and `is_fenced`. `cluster` is the value of `Parts.cluster` when `is_fenced` was last
-    updated.
+    `backing` is the kernel's number of the backing file. `size` and `ctime_ns` are those of the file that was copied.
+    `checksum` is the CRC-32C of the copy, once it is filled.
     """
 
     backing: int
     is_warmed: bool
-    is_exposed: bool = False
-    digest: bytes = CHANGING
-    is_fenced: bool = False
-    cluster: int = 0
+    size: int
+    ctime_ns: int
+    is_filled: bool = False
+    checksum: int = 0
 
 
 class PassthroughNotes:
@@ -47,7 +41,6 @@ class PassthroughNotes:
     def __init__(self, notes: WorkerNotes | None) -> None:
         self._notes = notes
         self._inherited = {} if notes is None else notes.inherited
-        self.has_lost = _LOSS in self._inherited
 
     def directory(self) -> Path | None:
         """The directory in which earlier workers kept their copies, if any."""
@@ -67,12 +60,6 @@ class PassthroughNotes:
 
     def set_copy(self, ino: int, record: CopyRecord | None) -> None:
         self._set(_COPY + _NUMBER.pack(ino), None if record is None else _COPY_VALUE.pack(*record))
-
-    def note_loss(self) -> None:
-        """Record that data written through a memory mapping was discarded, so that the unmount reports the loss."""
-        if not self.has_lost:
-            self.has_lost = True
-            self._set(_LOSS, b"1")
 
     def opened(self, fh: int, ino: int, backing: int) -> None:
         self._set(_HANDLE + _NUMBER.pack(fh), _HANDLE_VALUE.pack(ino, backing))

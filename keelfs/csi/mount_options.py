@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config.standard_options import effective_options
+from keelfs.csi.parameters import in_snapshot
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.mount import OPTIONS
 from keelfs.protos.group_limits import NAME
@@ -41,6 +42,7 @@ _SETTINGS: Final = {
     "log_format": ("console|json", "console or json"),
 }
 _SWITCHES: Final = ("no_prefetch", "no_group_encryption", "no_user_commands")
+_FOR_SNAPSHOTS: Final = ("passthrough", "direct_reads")
 _COUNT_MAX: Final = 64
 
 
@@ -65,6 +67,17 @@ class CsiMountOptions:
                 message = f"mountOptions cannot have {name[:40]!r}; the options are {supported}"
                 raise ClientError(message, exit_code=ExitCode.USAGE)
         return cls(words)
+
+    def check_path(self, path: str) -> None:
+        """Raise ClientError if an option works only for snapshots, and the volume's `path` is not in one."""
+        for name in _FOR_SNAPSHOTS:
+            is_on = re.search("[1-9]", self._settings().get(name, ""))
+            if is_on and not in_snapshot(path):
+                raise ClientError(
+                    f"the mount option {name} needs a snapshot; use a ReadOnlyMany claim whose dataSource is a VolumeSnapshot, "
+                    "or remove the option from the mountOptions of the PersistentVolume or of the chart",
+                    exit_code=ExitCode.USAGE,
+                )
 
     def arguments(self) -> list[str]:
         """The options as arguments of `keelfs mount`."""

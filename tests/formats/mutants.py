@@ -32,7 +32,8 @@ from tests.kit.repository import ROOT
 EXEMPT = {
     "memory, temporary files, protocols, the kernel's structures, and the disk cache": (
         *(f"fuseclient/kernel/{name}.py" for name in ("file_attributes", "protocol", "replies")),
-        *("fuseclient/passthrough/broker.py", "fuseclient/takeover/driver.py", "fuseclient/takeover/holder.py"),
+        *(f"fuseclient/passthrough/{name}.py" for name in ("broker", "copy_file")),
+        *("fuseclient/takeover/driver.py", "fuseclient/takeover/holder.py"),
         *("keelfs/client/", "raft/peer/peer_wire.py", "raft/peer/peer_connection.py"),
         *(f"keelfs/{folder}/" for folder in ("admin/doctor", "admin/fsck", "admin/mounting", "base", "fsspec", "gateway")),
         *(f"metaserver/{folder}/" for folder in ("port", "serving", "session")),

@@ -10,7 +10,6 @@ from typing import Any
 from keelfs.base.number_set import PAGE_NUMBERS, NumberSet
 from keelfs.client.attr import Attr
 from keelfs.fuseclient.kernel.truncations import _mark
-from keelfs.fuseclient.passthrough.layout import _PIECE
 from keelfs.fuseclient.passthrough.records import _COPY_VALUE, _HANDLE_VALUE, _NUMBER
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.inode_sets import RecordedSet
@@ -39,7 +38,6 @@ _NOTES = {
     "passthrough copy": _COPY_VALUE,
     "passthrough handle": _HANDLE_VALUE,
     "passthrough number": _NUMBER,
-    "passthrough piece": _PIECE,
 }
 
 
@@ -80,4 +78,4 @@ def read() -> dict[str, Any]:
     tree = TreeNotes(notes)
     assert (tree.moves, tree.homes) == ({7: "other"}, {("other", 3): 6})
     heads = {f"kind {kind}": repr(head.unpack(by_kind[kind].head)) for kind, head in _HEADS.items()}
-    return heads | {name: repr(value.unpack(notes.inherited[name.encode()])) for name, value in _NOTES.items()}
+    return heads | {name: repr(value.unpack_from(notes.inherited[name.encode()])) for name, value in _NOTES.items()}

@@ -14,6 +14,7 @@ from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow
+from tests.kubernetes.claims import from_snapshot, is_ready_to_use, snapshot
 from tests.kubernetes.guide_shell import PLACEHOLDERS, in_shell
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -84,19 +85,23 @@ def test_mount_pods_form_a_cache_group_that_serves_without_the_store(release: Re
         hidden_objects.rename(objects)
 
 
-def test_passthrough_reads_bypass_the_mount_pod_and_stay_fresh_after_a_takeover(release: Release, team: Namespace) -> None:
+def test_passthrough_reads_bypass_the_mount_pod_and_survive_a_takeover(release: Release, team: Namespace) -> None:
     storage_class(release, "models", ("passthrough=1GiB",), cache=CACHE, warmup="/")
-    team.claim("data", storageClassName="models")
+    storage_class(release, "uploads", ())
+    team.claim("data", storageClassName="uploads")
     team.pod("writer", "data", node="node1")
     team.wait_ready("writer")
     digest = team.sh("writer", WRITE.format(20))
-    team.pod("reader", "data", node="node2", script=READER)
+    team.apply(snapshot("v1", "data"))
+    team.wait("volumesnapshot", "v1", is_ready_to_use)
+    team.claim("model", storageClassName="models", accessModes=["ReadOnlyMany"], dataSource=from_snapshot("v1"))
+    team.pod("reader", "model", node="node2", script=READER)
     team.wait_ready("reader")
 
     def lines() -> list[str]:
         return team.logs("reader").splitlines()
 
-    mount, node = ClaimMount.of(release, team, "data", "node2"), release.cluster.nodes["node2"]
+    mount, node = ClaimMount.of(release, team, "model", "node2"), release.cluster.nodes["node2"]
     first = mount.serving()
     assert [path.stat().st_size for path in cache_of(mount).glob("copies/*/*")] == [20 << 20]
     user = str(first["spec"]["securityContext"]["runAsUser"])
@@ -112,8 +117,8 @@ def test_passthrough_reads_bypass_the_mount_pod_and_stay_fresh_after_a_takeover(
     takeovers = mount.status()["takeovers"]
     release.namespace.delete("pod", first["metadata"]["name"], wait=False)
     mount.serving(after=takeovers)
-    changed = team.sh("writer", WRITE.format(1))
-    eventually(lambda: lines()[-1] == changed != digest, "the change to reach the open descriptor")
+    assert team.sh("writer", WRITE.format(1)) != digest
+    assert team.sh("reader", "md5sum </data/model") == lines()[-1] == digest
 
 
 @pytest.mark.examples(page=ENCRYPTION)

@@ -631,18 +631,25 @@ def locks(place: Place) -> Check:
 
 
 def passthrough(place: Place) -> Check:
-    """A file is read from its copy, if the kernel can do that. The copy follows a change on the other mount."""
-    path = place.here / "copied"
-    path.write_bytes(b"old")
-    os.truncate(path, FILE_BYTES_MIN)
-    os.getxattr(path, name_of(CacheAction.FINISH, 0))
-    fd = place.open(path, os.O_RDONLY)
-    with (place.there / "copied").open("r+b") as other:
-        other.write(b"new")
+    """Each check mounts a snapshot, and reads a large file that begins with the data of `file`.
+
+    The kernel reads that file from its copy, if it can do that.
+    """
+    cluster, numbers = place.stage.cluster, itertools.count()
+    contents = bytes(place.contents).ljust(FILE_BYTES_MIN, b"\0")
+    with place.file.open("rb") as source, (place.here / "copied").open("wb") as target:
+        assert copy_file_range(source.fileno(), target.fileno(), len(place.contents), 0, 0) == len(place.contents)
+        target.truncate(len(contents))
 
     def check(place: Place) -> None:
-        with (place.here / "copied").open("rb") as again:
-            assert os.pread(fd, 4, 0) == again.read(4) == b"new\0"
+        name = f"model-{place.number}-{next(numbers)}"
+        place.stage.volume.create_snapshot(place.name, name)
+        url = f"{cluster.url}/{Path(place.stage.directory, place.name)}@{name}"
+        top = cluster.mount(name, "--passthrough", "1GiB", url=url)
+        os.getxattr(top / "copied", name_of(CacheAction.FINISH, 0))
+        assert (top / "copied").read_bytes() == contents
+        cluster.unmount(name)
+        place.stage.volume.delete_snapshot(place.name, name)
 
     return check
 
@@ -900,7 +907,6 @@ FEATURES: Final[tuple[Feature, ...]] = (
     in_place,
     locks,
     compaction,
-    passthrough,
     warm_up,
     python_api,
     grpc_calls,
@@ -922,6 +928,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     id_map,
     parts,
     mounted_snapshot,
+    passthrough,
     lifecycle.expiry,
     lifecycle.last_use,
     lifecycle.reports,

@@ -51,7 +51,6 @@ class Stage:
         """
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
-        self._options += ("--passthrough", "1GiB")
         self.directory = directory
         self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
         self._junction = "inner" if attached else ""

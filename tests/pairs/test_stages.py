@@ -16,8 +16,6 @@ from typing import Any
 import pytest
 from _pytest.mark import ParameterSet
 
-from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
-from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit.real import bursts, suspensions
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.inode_flags import set_flags
@@ -432,38 +430,31 @@ def test_a_snapshot_keeps_the_data_of_all_features_after_live_files_are_removed(
 
 
 @pytest.mark.full
-def test_open_snapshot_files_survive_takeovers_with_passthrough_in_a_cache_group(home: Path) -> None:
+def test_open_snapshot_files_survive_takeovers_in_a_cache_group(home: Path) -> None:
     with Stage(home, takeover=True, group=True) as stage:
         stage.start()
         wait_for(
             lambda: [session["cache_group_members"] for session in stage.cluster.status()["sessions"]].count(2) == 2,
             "the group",
         )
-        place, old = stage.place("open"), os.urandom(8 * FILE_BYTES_MIN)
+        place, old = stage.place("open"), os.urandom(32 << 20)
         stage.held.enter_context(place.held)
-        names = ("copied", "plain")
+        names = ("first", "second")
         for name in names:
             (place.here / name).write_bytes(old)
         stage.volume.create_snapshot(place.name, "v1")
         snapshot = place.here / ".snapshots" / "v1"
         for name in names:
             (place.there / name).write_bytes(old[::-1])
-        for folder in (snapshot, place.here):
-            os.getxattr(folder / "copied", name_of(CacheAction.FINISH, 0))
-        has_copies = [
-            CachedBytes.decode(os.getxattr(directory / "copied", name_of(CacheAction.CHECK, 0))).copies
-            for directory in (snapshot, place.here)
-        ]
-        assert has_copies[0] == has_copies[1]  # the kernel may lack passthrough
         fds = [place.open(snapshot / name, os.O_RDONLY) for name in names]
         killed_worker(stage)
         assert [os.pread(fd, len(old), 0) == old for fd in fds] == [True, True]
-        assert (place.there / ".snapshots" / "v1" / "plain").read_bytes() == old
-        assert (place.here / "copied").read_bytes() == old[::-1]
+        assert (place.there / ".snapshots" / "v1" / "second").read_bytes() == old
+        assert (place.here / "first").read_bytes() == old[::-1]
         stage.volume.delete_snapshot(place.name, "v1")
         killed_worker(stage)
         stage.volume.create_snapshot(place.name, "v1")
-        assert (snapshot / "copied").read_bytes() == old[::-1]
+        assert (snapshot / "first").read_bytes() == old[::-1]
         for fd in fds:
             with contextlib.suppress(OSError):
                 assert os.pread(fd, 100, 0) == old[:100]

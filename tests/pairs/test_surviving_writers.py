@@ -1,4 +1,4 @@
-"""Programs that keep a file open for writing while their mount loses its session. The mount has takeover and passthrough."""
+"""Programs that keep a file open for writing while their mount loses its session. The mount has takeover."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from keelfs.base.exit_codes import ExitCode
 from tests.kit.outcomes import errno_of
-from tests.kit.real.backed import SIZE, open_backed, require_kernel
+from tests.kit.real.backed import SIZE
 from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, children, mounted
 from tests.kit.servers.disk_images import clone_disk
@@ -25,15 +25,13 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def mount(home: Path) -> Iterator[Held]:
-    require_kernel()
     with Cluster(home) as cluster:
         cluster.start()
         cluster.keelfs("grant", "add", "team", cluster.url)
         cluster.keelfs("token", "create", cluster.url, "--grant", "team", "--out", home / "token")
-        with mounted(held_mount := Held(cluster, "held"), "--passthrough", "1G", "--token-file", home / "token"):
+        with mounted(held_mount := Held(cluster, "held"), "--token-file", home / "token"):
             (held_mount.path / "model").write_bytes(b"o" * SIZE)
-            with open(open_backed(held_mount.path, held_mount.path / "model"), "rb"):  # so that writers map the copy
-                yield held_mount
+            yield held_mount
 
 
 @contextlib.contextmanager

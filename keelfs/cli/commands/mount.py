@@ -73,7 +73,9 @@ class ReadOptions:
     ] = False
     passthrough: Annotated[
         str,
-        typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0"),
+        typer.Option(
+            metavar="SIZE", help="Disk space for copies of snapshot files that the kernel reads; 0 = none.", show_default="0"
+        ),
     ] = ""
     direct_reads: Annotated[
         str, typer.Option(metavar="SIZE", help="Bypass the page cache for snapshot files of at least this size; 0 = never.")

@@ -26,7 +26,7 @@ _TOO_SMALL: Final = (
 )
 _NO_COPY: Final = (
     "warning: some files have no copy, so programs read them through the mount. A file gets none if the volume is encrypted, "
-    "if the file is open for writing, or if --passthrough is too small. For other reasons, see the mount's log"
+    "or if --passthrough is too small. For other reasons, see the mount's log"
 )
 
 

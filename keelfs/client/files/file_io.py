@@ -302,13 +302,6 @@ class FileIo:
 
     # reading
 
-    def count_open_as_read(self, ino: int) -> None:
-        """Count an open as a read for the access time, because the kernel will send no READ for the file."""
-        file = self._files[ino]
-        if file.atime_due:
-            file.atime_due = False
-            self._times.note_implied_read(ino)
-
     def read(
         self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:

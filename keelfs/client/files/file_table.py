@@ -159,16 +159,6 @@ class FileTable:
             self._handles.files[fh] = Handle(file, flags_of(fh))
         return file
 
-    def share(self, file: OpenFile) -> int:
-        """Return a new handle of the file for the mount's own use.
-
-        The handle can write, but counts as a reader. Otherwise it would keep refused data from being discarded.
-        """
-        file.opens += 1
-        fh = self._handles.open_file(file, os.O_RDWR)
-        self._handles.files[fh].become_reader()
-        return fh
-
     async def current(self, ino: int, fh: int) -> OpenFile:
         """Return the open file with current attributes. Refresh it if it is stale, and reopen it after a takeover."""
         file = self._files.get(ino)

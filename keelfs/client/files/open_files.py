@@ -246,18 +246,17 @@ class Handle:
     - `flags`: those of the open. Each write has its own, because F_SETFL can change them.
     - `losses`: how many of the file's losses this handle has reported.
     - `fenced`: writes are refused, because a lock or data of this handle may be lost.
-    - `has_gone_back`: the handle is fenced because the cluster has returned to an older state.
     - `is_reader`: the handle counts in the file's `readers`.
     """
 
-    __slots__ = ("fenced", "file", "flags", "has_gone_back", "is_reader", "losses", "writable")
+    __slots__ = ("fenced", "file", "flags", "is_reader", "losses", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
         self.flags = flags
         self.writable = bool(flags & os.O_ACCMODE)
         self.losses = file.losses
-        self.fenced = self.has_gone_back = False
+        self.fenced = False
         self.is_reader = not self.writable
         file.readers += self.is_reader
 

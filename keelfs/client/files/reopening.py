@@ -43,7 +43,6 @@ class Reopening:
         self.aside_files: SetAsideFiles | None = None  # if None, dirty data that cannot be committed is discarded
         #: Called with each writer's handle that stays valid in a new session.
         self.on_kept: Callable[[int], None] = lambda fh: None
-        self.has_lost_session = False  # never reset
         self._cache = cache
         self._table = table
         self._meta = cache.meta
@@ -58,7 +57,6 @@ class Reopening:
         for fh, handle in self._handles.files.items():
             if handle.writable:
                 self._table.mark_lost(fh)
-                handle.has_gone_back = True
 
     def _newest_files(self) -> list[pb.SeenFile]:
         """The open files with the highest versions, except for versions that this mount has made under a lease."""
@@ -74,7 +72,6 @@ class Reopening:
         """
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
         if not wakes:
-            self.has_lost_session = True
             self._doubt_writers()
         conditions = {}
         for file in self._files.values():
@@ -115,8 +112,6 @@ class Reopening:
                 continue
             if version < seen_version:
                 self._table.mark_lost(fh)
-                # The low bits of a version count local changes, so they say nothing about the cluster's state.
-                handle.has_gone_back = version >> VERSION_SHIFT < seen_version >> VERSION_SHIFT
             else:
                 self.on_kept(fh)
 

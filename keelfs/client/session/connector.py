@@ -83,7 +83,6 @@ class Connector:
         self._needs_session = False
         # Whether the server has reported "gone-back" since the last stream: its state lacks changes that this client has seen.
         self._has_gone_back = False
-        self.was_told_gone_back = False  # the server has reported "gone-back" at any time
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
     async def start(self) -> None:
@@ -303,7 +302,6 @@ class Connector:
             # The service has refused the session. Whatever the reason, first try to wake the session, which preserves its
             # unanswered changes. Begin a new session only if that is refused too.
             self._has_gone_back |= verdict.reason == "gone-back"
-            self.was_told_gone_back |= self._has_gone_back
             if self._session.is_dormant:
                 self._expire(str(verdict))
             else:

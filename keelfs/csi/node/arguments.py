@@ -65,7 +65,9 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
     if in_snapshot(attributes.path):
         sharing = "claim"
     settings = {**attributes.mount_attributes(), "mountSharing": sharing}
-    options = host.settings.options(request.volume_capability.mount.mount_flags).words
+    mount_options = host.settings.options(request.volume_capability.mount.mount_flags)
+    mount_options.check_path(attributes.path)
+    options = mount_options.words
     options += ("ro",) if mode in READ_ONLY_MODES else ()
     path = {"claim": attributes.path, "class": attributes.directory, "volume": ""}[sharing]
     handle = request.volume_id if sharing == "claim" else ""

@@ -189,6 +189,7 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     attributes = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
     forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
     options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.ClaimPaths.of().secret
+    options.check_path(attributes.path)
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from keelfs.admin.mounting.live_statistics import report_of
+from keelfs.core.snapshots.namespace import split
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel import protocol as p
 from tests.kit.needs import require
@@ -67,6 +68,6 @@ def contents(fd: int) -> bytes:
     return os.pread(fd, 64 * MIB, 0)
 
 
-def copies_of(mountpoint: Path) -> set[str]:
-    """Return the file names of the passthrough copies of a mount that tests/kit/real/cluster.py has started."""
-    return {name for _, _, names in os.walk(f"{mountpoint}.cache/copies") for name in names}
+def copies_of(mountpoint: Path) -> dict[int, Path]:
+    """Return the copies of a mount that tests/kit/real/cluster.py has started, by the inode number that stat(2) shows."""
+    return {split(int(path.name))[1]: path for path in Path(f"{mountpoint}.cache").glob("copies/*/*")}

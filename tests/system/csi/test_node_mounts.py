@@ -95,10 +95,13 @@ def test_the_node_plugin_warms_up_and_registers_passthrough_copies(scene: Scene)
     scene.kill_driver()
     scene.configure(cacheDirs=[str(scene.directory)])
     scene.start()
-    data, options = os.urandom(2 * SIZE), capability()  # so large that the warm-up does not read it
+    data = os.urandom(2 * SIZE)  # so large that the warm-up does not read it
+    options = capability(Mode.MULTI_NODE_READER_ONLY)
     options.mount.mount_flags.append("passthrough=1GiB")
     (scene.shared / "a/model").write_bytes(data)
+    scene.cluster.keelfs("snapshot", "create", scene.shared / "a", "s")
     parameters = {"cache": f"hostPath:{scene.directory}", "cacheSize": "1Gi", "warmup": "/", "warmupSeconds": "600"}
+    parameters["path"] = f"{scene.name}/a/.snapshots/s"
     model = scene.use(given=parameters, volume_capability=options) / "model"
     assert (scene.state() / BROKER_SOCKET).is_socket()
     with model.open("rb") as file:

@@ -338,7 +338,6 @@ def test_an_fsspec_move_removes_its_sources_only_once_the_copies_are_durable(
     "options",
     [
         ("--driver", "pyfuse3"),
-        ("--passthrough", "64MiB"),
         ("--consistency", "strong"),
         ("--squash", "all"),
         ("--takeover",),

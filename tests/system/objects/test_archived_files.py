@@ -19,6 +19,7 @@ import pytest
 
 from keelfs.admin.stores.moving import move
 from keelfs.base.errors import ClientError
+from keelfs.client.warmup.requests import CacheAction, name_of
 from tests.kit.real.cluster import VOLUME, Cluster, answer
 from tests.kit.real.gateways import Gateway, Keys, login, refused
 from tests.kit.real.kernel_caches import sync_file_system
@@ -162,10 +163,20 @@ def test_gateways_refuse_to_read_or_copy_an_archived_file(site: Cluster) -> None
         assert RECALL.encode() in body
 
 
-@pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "64MiB")])
-def test_cache_group_and_passthrough_mounts_report_archived_files(site: Cluster, options: tuple[str, ...]) -> None:
-    names = [f"{options[0][2:]}{number}" for number in range(2)]
-    for mount in [site.mount(name, *options) for name in names]:
+def test_a_passthrough_mount_reports_archived_files(site: Cluster) -> None:
+    site.keelfs("snapshot", "create", site.mountpoint / "old", "v1")
+    mount = site.mount("passthrough", "--passthrough", "64MiB", url=f"{site.url}/old@v1")
+    for name in ("cold", "warm"):
+        os.getxattr(mount / name, name_of(CacheAction.FINISH, 0))
+    assert_archived(mount / "cold")
+    assert (mount / "warm").read_bytes() == DATA
+    site.unmount("passthrough")
+    site.keelfs("snapshot", "delete", site.mountpoint / "old", "v1")
+
+
+def test_the_mounts_of_a_cache_group_report_archived_files(site: Cluster) -> None:
+    names = [f"cache-group{number}" for number in range(2)]
+    for mount in [site.mount(name, "--cache-group", "ours") for name in names]:
         assert_archived(mount / "old/cold")
         assert (mount / "old/warm").read_bytes() == DATA
         assert_archived(mount / "old/cold")

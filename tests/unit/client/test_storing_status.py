@@ -18,7 +18,6 @@ from keelfs.fuseclient import storing_status
 def client(settled: asyncio.Future[None] | None = None, dirty: int = 0) -> Any:
     data = Mock(store=AsyncMock(return_value=0), unsaved=lambda: (bool(dirty), dirty))
     files = Mock(cache=Mock(data=data, files={}, handles=Mock(dirs={}), in_effect=lambda inodes: None), has_lost=False)
-    files.copies = None
     return Mock(meta=Mock(connected=True, settled=lambda: settled), files=files, close=lambda: settled, has_ended=False)
 
 
@@ -44,14 +43,3 @@ async def test_a_mount_reports_its_data_as_stored_only_when_the_servers_have_eve
         writer.close()
     await (closing or volumes.close())
     assert last == {"files": 0, "bytes": 0, "connected": True, "done": True, "failed": 0, "lost": False}
-
-
-@pytest.mark.parametrize(("failed", "lost"), [(1, False), (0, True)])
-async def test_unstored_changes_to_mapped_files_are_reported(home: Path, failed: int, lost: bool) -> None:
-    top = client()
-    top.files.copies = Mock(write_back=AsyncMock(return_value=failed), has_lost=lost)
-    async with storing_status.StoringStatus(top).serving(home / "socket"):
-        reader, writer = await asyncio.open_unix_connection(home / "socket")
-        last = StoringReport(**json.loads((await reader.read()).splitlines()[-1]))
-        writer.close()
-    assert (last.failed, last.lost) == (failed, lost)

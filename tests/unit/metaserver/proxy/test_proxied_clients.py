@@ -431,6 +431,8 @@ async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(si
             attr = Attr((await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
             seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
 
+        rollbacks = []
+        meta.events.gone_back.subscribe(lambda: rollbacks.append(True))
         await see_new_file()
         monkeypatch.setattr(proxied_sessions.ProxiedSessions, "open", open_slowly)
         meta.connector.reconnect("for the test")
@@ -444,7 +446,7 @@ async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(si
         former = meta.attachment
         meta.connector.reconnect("for the test")
         await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
-        assert (meta.session_id, meta.connector.was_told_gone_back) == (session, False)
+        assert (meta.session_id, rollbacks) == (session, [])
 
 
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
