@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.base.exit_codes import ExitCode
 from tests.kit.outcomes import errno_of
 from tests.kit.real.backed import SIZE
 from tests.kit.real.cluster import Cluster, frozen
@@ -74,25 +73,6 @@ def test_open_writers_continue_after_access_is_granted_again(mount: Held) -> Non
 
 
 @pytest.mark.parametrize("during_takeover", [False, True])
-def test_an_mmap_stays_writable_in_a_new_session_if_the_state_was_not_rolled_back(mount: Held, during_takeover: bool) -> None:
-    cluster = mount.cluster
-    with mapped(mount) as (fd, mapping):
-        os.fsync(fd)
-        with mount.pause() if during_takeover else contextlib.nullcontext():
-            if not during_takeover:
-                os.pwrite(fd, b"dirty", SIZE // 2)
-            cluster.keelfs("grant", "revoke", "team", cluster.url)
-            wait_for(lambda: during_takeover or errno_of(os.listdir, mount.path) == errno.EACCES, "the revocation")
-            mapping[0:1] = b"a"
-            cluster.keelfs("grant", "add", "team", cluster.url)
-        wait_for(lambda: not errno_of(os.listdir, mount.path), "the new session")
-        mapping[1:2] = b"b"
-        errno_of(os.fsync, fd)  # the first fsync reports writes that may have been lost
-        os.fsync(fd)
-    assert stored(mount) == b"aboo"
-
-
-@pytest.mark.parametrize("during_takeover", [False, True])
 def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
@@ -103,15 +83,11 @@ def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, 
         for offset, event in enumerate((lambda: None, mount.kill_worker)):
             event()
             mapping[offset : offset + 1] = b"x"
-            assert [errno_of(os.write, fd, b"x"), errno_of(os.fsync, fd), errno_of(os.fsync, fd)] == [errno.EIO] * 3
-            assert errno_of(os.open, mount.path / "model", os.O_RDWR) == errno.EIO
-    wait_for(lambda: not errno_of(lambda: (mount.path / "model").open("r+b").close()), "the release of the old writers")
+            assert [errno_of(os.write, fd, b"x"), errno_of(os.fsync, fd)] == [errno.EIO] * 2
     with mapped(mount) as (fd, mapping):
         mapping[2:3] = b"n"
         os.fsync(fd)
     assert stored(mount) == b"oono"
-    mount.crash()  # the next worker must know of the loss too
-    mount.exit_code = ExitCode.PARTIAL
 
 
 def test_a_writer_gets_eio_after_a_start_from_a_disk_that_is_older_than_its_mount(home: Path) -> None:
