@@ -4,8 +4,8 @@
 - A warmed file evicts the copies that were opened least recently. A file that was only read evicts only idle copies that were
   not warmed. Otherwise a data set that is larger than the size limit would be copied again in every training epoch.
 - A copy in use is never evicted, because the kernel cannot take a backing file away from a descriptor or a mapping.
-- The kernel reads a copy without checking it. So if any page of a copy has left memory, the next first open waits until the
-  mount has read the copy back and compared its checksum.
+- The kernel reads a copy without checking it. So a file's first open waits until the mount has read back the segments that have
+  left memory, and compared their checksums.
 - Creating, verifying and removing copies, and measuring free space, run in threads. So a disk that hangs blocks only the files
   that have a copy on it.
 """
@@ -16,13 +16,16 @@ import asyncio
 import contextlib
 import contextvars
 import errno
+import math
 import resource
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
+
+from crc32c import crc32c
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -32,7 +35,7 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.client.filesystem import FileSystem
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.passthrough.backing import Registrar
-from keelfs.fuseclient.passthrough.copy_file import CopyFile
+from keelfs.fuseclient.passthrough.copy_file import SEGMENT_BYTES, CopyFile
 from keelfs.fuseclient.passthrough.directory import CopyDirectory
 from keelfs.fuseclient.passthrough.handles import KernelHandles
 from keelfs.fuseclient.passthrough.records import CopyRecord, PassthroughNotes
@@ -42,7 +45,6 @@ T = TypeVar("T")
 #: Smaller files gain little, and each copy needs a descriptor.
 FILE_BYTES_MIN: Final = 4 << 20
 _COPIES_MAX: Final = 4096
-_STEP_BYTES: Final = 4 << 20
 _THREADS: Final = 4
 _IDLE_S: Final = 600.0
 _TICK_S: Final = 1.0
@@ -79,7 +81,7 @@ class LocalCopy:
     local: CopyFile
     record: CopyRecord
     used_s: float = 0.0  # when it was last opened
-    is_verified: bool = False  # this worker has written it, or compared its checksum
+    checksums: Sequence[int] = ()  # of the segments; empty until this worker has written or verified all of them
     verifying: asyncio.Task[bool] | None = None
 
 
@@ -239,14 +241,14 @@ class Copies:
 
     async def _fill(self, copy: LocalCopy, file: OpenFile) -> None:
         """Write all of a file into its copy. The data path verifies the bytes that it returns. Raises FsError and OSError."""
-        size, checksum = copy.record.size, 0
-        for offset in range(0, size, _STEP_BYTES):
-            pieces = await result_of(file.data.read(offset, min(_STEP_BYTES, size - offset)))
-            checksum = await self._in_thread(partial(copy.local.write, offset, pieces, checksum))
+        size, checksums = copy.record.size, []
+        for offset in range(0, size, SEGMENT_BYTES):
+            pieces = await result_of(file.data.read(offset, min(SEGMENT_BYTES, size - offset)))
+            checksums.append(await self._in_thread(partial(copy.local.write, offset, pieces)))
         _require_same(copy, file)
         await self._in_thread(partial(copy.local.finish, size))
-        copy.is_verified = True
-        self._save(copy, copy.record._replace(is_filled=True, checksum=checksum))
+        copy.checksums = checksums
+        self._save(copy, copy.record._replace(is_filled=True, checksum=_combined(checksums)))
 
     # verifying
 
@@ -286,19 +288,22 @@ class Copies:
         return True
 
     async def _is_intact(self, copy: LocalCopy) -> bool:
-        local = copy.local
-        if await self._in_thread(local.is_touched):
+        if await self._in_thread(partial(copy.local.is_touched, copy.record.size)):
             return False
         # While the file is open, the kernel reads evicted pages back without asking. A check could not keep up with that.
         if self.handles.backing(copy.ino):
             return True
-        if copy.is_verified and await self._in_thread(local.is_in_memory):
-            return True
-        checksum = 0
-        for offset in range(0, copy.record.size, _STEP_BYTES):
-            checksum = await self._in_thread(partial(local.checksum, offset, _STEP_BYTES, checksum))
-        copy.is_verified = checksum == copy.record.checksum and local.size == copy.record.size
-        return copy.is_verified
+        if copy.checksums:
+            evicted = await self._in_thread(copy.local.evicted_segments)
+            return await self._read_checksums(copy, evicted) == [copy.checksums[segment] for segment in evicted]
+        checksums = await self._read_checksums(copy, range(math.ceil(copy.record.size / SEGMENT_BYTES)))
+        if _combined(checksums) == copy.record.checksum:
+            copy.checksums = checksums
+        return bool(copy.checksums)
+
+    async def _read_checksums(self, copy: LocalCopy, segments: Iterable[int]) -> list[int]:
+        # One call for each segment, so that a large copy does not keep a thread from other files.
+        return [await self._in_thread(partial(copy.local.checksum, segment)) for segment in segments]
 
     # removing
 
@@ -379,6 +384,11 @@ class Copies:
             if not self._limits.is_plain():
                 for ino in list(self.table):
                     self.evict(ino)
+
+
+def _combined(checksums: Sequence[int]) -> int:
+    """Return one checksum for a whole copy, which is small enough for its takeover note."""
+    return crc32c(",".join(map(str, checksums)).encode())
 
 
 def _identity(file: OpenFile) -> tuple[int, int]:

@@ -23,6 +23,8 @@ from keelfs.base import libc
 from keelfs.base.buffers import Buffer
 from keelfs.base.local_files import open_fd
 
+#: The unit in which copies are written and verified.
+SEGMENT_BYTES: Final = 4 << 20
 #: The open(2) flags of a descriptor that is registered as a backing file. On Linux, access mode 3 (O_ACCMODE) checks for read
 #: and write permission, but gives a descriptor that can neither read nor write.
 FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
@@ -42,15 +44,24 @@ class CopyFile:
     def size(self) -> int:
         return os.fstat(self._fd).st_size
 
-    def is_touched(self) -> bool:
-        """Return whether a program has written to the file since `finish`."""
-        return bool(os.fstat(self._fd).st_mtime_ns)
+    def is_touched(self, size: int) -> bool:
+        """Return whether the file's time or size has changed since `finish(size)`."""
+        file_stat = os.fstat(self._fd)
+        return bool(file_stat.st_mtime_ns) or file_stat.st_size != size
 
-    def is_in_memory(self) -> bool:
-        """Return whether the page cache has all of the file. False if the kernel or a seccomp filter refuses cachestat(2)."""
-        size, answer = self.size, ctypes.create_string_buffer(_CACHESTAT.size)
+    def evicted_segments(self) -> list[int]:
+        """Return the numbers of the segments that are not completely in the page cache."""
+        size = self.size
+        if self._is_in_memory(0, size):
+            return []
+        starts = range(0, size, SEGMENT_BYTES)
+        return [start // SEGMENT_BYTES for start in starts if not self._is_in_memory(start, min(SEGMENT_BYTES, size - start))]
+
+    def _is_in_memory(self, offset: int, size: int) -> bool:
+        """Return whether the page cache has all of a range. False if the kernel or a seccomp filter refuses cachestat(2)."""
+        answer = ctypes.create_string_buffer(_CACHESTAT.size)
         try:
-            libc.call("syscall", _SYS_CACHESTAT, self._fd, _CACHESTAT_RANGE.pack(0, size), answer, 0)
+            libc.call("syscall", _SYS_CACHESTAT, self._fd, _CACHESTAT_RANGE.pack(offset, size), answer, 0)
         except OSError:
             return False
         cached_pages: int = _CACHESTAT.unpack(answer.raw)[0]
@@ -80,12 +91,12 @@ class CopyFile:
             fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
         return False
 
-    def checksum(self, offset: int, size: int, previous: int) -> int:
-        """Read a range, and return the CRC of the file up to its end. `previous` is the CRC up to its start."""
-        return crc32c(os.pread(self._fd, size, offset), previous)
+    def checksum(self, segment: int) -> int:
+        """Read a segment, and return its CRC."""
+        return crc32c(os.pread(self._fd, SEGMENT_BYTES, segment * SEGMENT_BYTES))
 
-    def write(self, offset: int, pieces: Sequence[Buffer], previous: int) -> int:
-        """Write `pieces` from `offset` on, and return a CRC as `checksum` does."""
+    def write(self, offset: int, pieces: Sequence[Buffer]) -> int:
+        """Write `pieces` from `offset` on, and return their CRC."""
         data = b"".join(pieces)
         # A descriptor that stayed open would count in `has_users`.
         with self._opened(os.O_WRONLY) as fd:
@@ -93,7 +104,7 @@ class CopyFile:
             while view:
                 count = os.pwrite(fd, view, offset)
                 view, offset = view[count:], offset + count
-        return crc32c(data, previous)
+        return crc32c(data)
 
     def finish(self, size: int) -> None:
         """End the file at `size`, and mark it as untouched."""

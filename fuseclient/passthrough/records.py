@@ -24,7 +24,7 @@ class CopyRecord(NamedTuple):
     """The takeover note of one copy.
 
     `backing` is the kernel's number of the backing file. `size` and `ctime_ns` are those of the file that was copied.
-    `checksum` is the CRC-32C of the copy, once it is filled.
+    `checksum` covers all of the copy, once it is filled.
     """
 
     backing: int

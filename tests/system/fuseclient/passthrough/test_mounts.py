@@ -20,6 +20,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from keelfs.client.warmup.requests import CacheAction, name_of
+from keelfs.fuseclient.passthrough.copy_file import SEGMENT_BYTES
 from tests.kit.outcomes import errno_of
 from tests.kit.real.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes, require_kernel
 from tests.kit.real.cluster import Cluster
@@ -190,17 +191,15 @@ def test_a_copy_from_an_earlier_worker_is_verified_even_if_it_is_in_memory(model
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
-def test_an_open_reads_a_copy_back_only_if_it_has_left_memory(model: Model, is_evicted):
+def test_an_open_reads_back_only_the_segments_that_have_left_memory(model: Model, is_evicted):
     make_copy(model.here)
-    copy = copy_of(model.here)
-    with copy.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapping:
-        if is_evicted:
-            evict_pages(copy)
-        else:
-            assert mapping[:] == model.data  # mapped pages are the last that a busy machine evicts
+    copy, in_memory = copy_of(model.here), SEGMENT_BYTES if is_evicted else SIZE
+    with copy.open("rb") as file, mmap.mmap(file.fileno(), in_memory, access=mmap.ACCESS_READ) as mapping:
+        assert mapping[:] == model.data[:in_memory]  # mapped pages are the last that a busy machine evicts
+        evict_pages(copy)
         before = bytes_read_by_worker(model.mount)
         fd = model.open(os.O_RDONLY)
-        assert (bytes_read_by_worker(model.mount) - before) // SIZE == is_evicted
+        assert (bytes_read_by_worker(model.mount) - before) // MIB == (SIZE - in_memory) // MIB
     assert is_backed(model.mount.path, fd)
 
 

@@ -21,7 +21,7 @@ from tests.kit.waiting import wait_for
 
 def test_a_mapped_backing_file_is_still_in_use_after_its_descriptor_is_closed(home):
     local = CopyFile(home / "7", is_new=True)
-    local.write(0, [b"x"], 0)
+    local.write(0, [b"x"])
     with local.for_kernel():
         assert not local.has_users()
     with (home / "7").open("rb") as file:
@@ -33,9 +33,9 @@ def test_a_mapped_backing_file_is_still_in_use_after_its_descriptor_is_closed(ho
 
 def test_a_copy_does_not_count_as_in_memory_if_the_kernel_will_not_say(home):
     local = CopyFile(home / "7", is_new=True)
-    local.write(0, [b"x"], 0)
+    local.write(0, [b"x"])
     with mock.patch("keelfs.base.libc.call", side_effect=OSError(errno.EPERM, "seccomp")):
-        assert not local.is_in_memory()
+        assert local.evicted_segments() == [0]
     local.close()
 
 
