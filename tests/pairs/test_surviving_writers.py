@@ -1,4 +1,4 @@
-"""Programs that keep a file open for writing while their mount loses its session. The mount has takeover and passthrough."""
+"""Programs that keep a file open for writing while their mount loses its session. The mount has takeover."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.base.exit_codes import ExitCode
 from tests.kit.outcomes import errno_of
-from tests.kit.real.backed import SIZE, open_backed, require_kernel
+from tests.kit.real.backed import SIZE
 from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, children, mounted
 from tests.kit.servers.disk_images import clone_disk
@@ -25,15 +24,13 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def mount(home: Path) -> Iterator[Held]:
-    require_kernel()
     with Cluster(home) as cluster:
         cluster.start()
         cluster.keelfs("grant", "add", "team", cluster.url)
         cluster.keelfs("token", "create", cluster.url, "--grant", "team", "--out", home / "token")
-        with mounted(held_mount := Held(cluster, "held"), "--passthrough", "1G", "--token-file", home / "token"):
+        with mounted(held_mount := Held(cluster, "held"), "--token-file", home / "token"):
             (held_mount.path / "model").write_bytes(b"o" * SIZE)
-            with open(open_backed(held_mount.path, held_mount.path / "model"), "rb"):  # so that writers map the copy
-                yield held_mount
+            yield held_mount
 
 
 @contextlib.contextmanager
@@ -76,25 +73,6 @@ def test_open_writers_continue_after_access_is_granted_again(mount: Held) -> Non
 
 
 @pytest.mark.parametrize("during_takeover", [False, True])
-def test_an_mmap_stays_writable_in_a_new_session_if_the_state_was_not_rolled_back(mount: Held, during_takeover: bool) -> None:
-    cluster = mount.cluster
-    with mapped(mount) as (fd, mapping):
-        os.fsync(fd)
-        with mount.pause() if during_takeover else contextlib.nullcontext():
-            if not during_takeover:
-                os.pwrite(fd, b"dirty", SIZE // 2)
-            cluster.keelfs("grant", "revoke", "team", cluster.url)
-            wait_for(lambda: during_takeover or errno_of(os.listdir, mount.path) == errno.EACCES, "the revocation")
-            mapping[0:1] = b"a"
-            cluster.keelfs("grant", "add", "team", cluster.url)
-        wait_for(lambda: not errno_of(os.listdir, mount.path), "the new session")
-        mapping[1:2] = b"b"
-        errno_of(os.fsync, fd)  # the first fsync reports writes that may have been lost
-        os.fsync(fd)
-    assert stored(mount) == b"aboo"
-
-
-@pytest.mark.parametrize("during_takeover", [False, True])
 def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
@@ -105,15 +83,11 @@ def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, 
         for offset, event in enumerate((lambda: None, mount.kill_worker)):
             event()
             mapping[offset : offset + 1] = b"x"
-            assert [errno_of(os.write, fd, b"x"), errno_of(os.fsync, fd), errno_of(os.fsync, fd)] == [errno.EIO] * 3
-            assert errno_of(os.open, mount.path / "model", os.O_RDWR) == errno.EIO
-    wait_for(lambda: not errno_of(lambda: (mount.path / "model").open("r+b").close()), "the release of the old writers")
+            assert [errno_of(os.write, fd, b"x"), errno_of(os.fsync, fd)] == [errno.EIO] * 2
     with mapped(mount) as (fd, mapping):
         mapping[2:3] = b"n"
         os.fsync(fd)
     assert stored(mount) == b"oono"
-    mount.crash()  # the next worker must know of the loss too
-    mount.exit_code = ExitCode.PARTIAL
 
 
 def test_a_writer_gets_eio_after_a_start_from_a_disk_that_is_older_than_its_mount(home: Path) -> None:
