@@ -7,6 +7,9 @@ Most calls run as ordinary users, so permissions are compared too. Opens are non
 are left out, since the mount is nodev. To add a Linux-specific call that needs only a path, add a row to LINUX_CALLS.
 
 WithGrpc has one mount, and makes some of the calls through the Meta service instead.
+
+The tests of file I/O at the end cover descriptors, their flags, mappings and asynchronous calls. Their parts are in file_io/,
+and file_io/differences.py lists all that may differ. `make file-io` runs them for half an hour.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ import os
 import shutil
 import stat
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,6 +43,9 @@ from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
+from tests.system.fuse.file_io import runs
+from tests.system.fuse.file_io.steps import Step, random_script
+from tests.system.fuse.file_io.workers import Worker
 
 USER = 65534
 #: The supplementary groups of each calling uid.
@@ -669,3 +675,65 @@ def test_grpc_calls_in_leased_directories_behave_as_in_a_local_directory(
         assert Machine.succeeded == set(GRPC_CALLS)
         budget.run_machine(Machine, steps=30, examples=5)
     assert Machine.recalls > 0
+
+
+#: The options of each kind of mount.
+MOUNT_KINDS = {"kernel": (), "pyfuse3": ("--driver", "pyfuse3"), "takeover": ("--takeover",)}
+SCRIPTS_PER_KILL = 40
+
+
+@pytest.fixture
+def mounts(cluster: Cluster, kind: str) -> list[Path]:
+    """A mount of the kind that the test names, and a plain one."""
+    if kind not in cluster.mounts:
+        cluster.mount(kind, *MOUNT_KINDS[kind])
+    return [cluster.home / kind, cluster.mountpoint]
+
+
+@pytest.fixture
+def worker() -> Iterator[Worker]:
+    with Worker() as running:
+        yield running
+
+
+@pytest.mark.parametrize("kind", MOUNT_KINDS)
+@pytest.mark.budget(quick_s=1, full_s=20)
+def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: list[Path], scratch: Path, budget: Budget) -> None:
+    for seed in budget.seeds():
+        runs.check(partial(runs.run_on_one_mount, worker, mounts, scratch, seed), seed, random_script(seed, 40))
+
+
+@pytest.mark.parametrize("kind", ["kernel", "takeover"])  # the locks of pyfuse3 do not reach other mounts
+@pytest.mark.budget(quick_s=1.5, full_s=30)
+def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: list[Path], scratch: Path, budget: Budget) -> None:
+    with Worker() as first, Worker() as second:
+        for seed in budget.seeds():
+            steps = random_script(seed, 30, in_turns=True)
+            runs.check(partial(runs.run_in_turns, [first, second], mounts, scratch, seed), seed, steps)
+
+
+@pytest.mark.parametrize("kind", ["kernel", pytest.param("pyfuse3", marks=pytest.mark.full)])
+@pytest.mark.budget(quick_s=0, full_s=15)
+def test_file_io_that_was_confirmed_survives_a_killed_mount(
+    worker: Worker, cluster: Cluster, kind: str, scratch: Path, budget: Budget
+) -> None:
+    run_all = partial(runs.run_before_a_kill, worker, cluster, MOUNT_KINDS[kind], scratch)
+
+    def run_one(seed: int, steps: list[Step]) -> None:
+        for mismatch in run_all({seed: steps}).values():
+            raise mismatch
+
+    for round_seed in budget.seeds():
+        seeds = range(round_seed * SCRIPTS_PER_KILL, (round_seed + 1) * SCRIPTS_PER_KILL)
+        scripts = {seed: random_script(seed, 2 + seed % 11, syncing=True) for seed in seeds}
+        for seed, mismatch in run_all(scripts).items():
+            runs.fail_with_shrunk(partial(run_one, seed), seed, scripts[seed], mismatch)
+
+
+@pytest.mark.parametrize("kind", ["kernel", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("pyfuse3", "takeover"))])
+@pytest.mark.budget(quick_s=1.5, full_s=10)
+def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: list[Path], scratch: Path, budget: Budget) -> None:
+    with contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(Worker()) for _ in range(5)]
+        for seed in budget.seeds():
+            runs.run_appenders(workers, mounts, scratch, seed)

@@ -1,0 +1,81 @@
+"""Every difference from a local disk that the comparison accepts, with the function of Linux that forces it.
+
+An entry belongs here only if no FUSE server can avoid the difference. Keep each condition as narrow as its cause.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+
+@dataclass(frozen=True)
+class Situation:
+    """A step, and the state of its file before it. Sizes and positions are those of the local directory."""
+
+    call: str
+    arguments: dict[str, Any]
+    open_flags: int = 0  # of the descriptor on the mount, when it was opened
+    status_flags: int = 0  # and now
+    size: int = 0
+    position: int = 0
+    has_dirty_pages: bool = False  # a shared mapping has changed the file since the last sync
+    resized_elsewhere: bool = False  # the other mount has changed the size since this process's last turn
+
+    @property
+    def via(self) -> str:
+        return str(self.arguments.get("via", ""))
+
+    def has(self, *flags: str) -> bool:
+        """Return whether the call has one of these flags."""
+        return not set(flags).isdisjoint(self.arguments.get("flags", "").split("|"))
+
+    @property
+    def appends(self) -> bool:
+        if self.call != "write" or self.has("RWF_NOAPPEND"):
+            return False
+        return self.has("RWF_APPEND") or bool(self.status_flags & os.O_APPEND)
+
+
+class Remedy(enum.Enum):
+    """How the comparison goes on."""
+
+    REFUSAL = enum.auto()  # if the mount fails with `error`, the step is left out locally, so it must have had no effect
+    POSITION = enum.auto()  # the position on the mount is set to the local one
+    FSTAT_FIRST = enum.auto()
+    FSYNC_FIRST = enum.auto()
+    NOT_CONCURRENTLY = enum.auto()  # mounts that append at the same time, without a lock, do not use this call
+
+
+class Difference(NamedTuple):
+    what: str
+    source: str
+    applies: Callable[[Situation], object]
+    remedy: Remedy
+    error: str = ""
+
+
+DIFFERENCES: Final = (
+    Difference(
+        "RWF_NOWAIT and RWF_DONTCACHE are refused",
+        "kiocb_set_rw_flags (include/linux/fs.h): FUSE files have neither FMODE_NOWAIT nor FOP_DONTCACHE",
+        lambda now: now.has("RWF_NOWAIT", "RWF_DONTCACHE"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "fallocate cannot collapse or insert a range",
+        "fuse_file_fallocate (fs/fuse/file.c) refuses these modes",
+        lambda now: now.has("FALLOC_FL_COLLAPSE_RANGE", "FALLOC_FL_INSERT_RANGE"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+)
+
+
+def needs(remedy: Remedy, situation: Situation, error: object = "") -> bool:
+    """Return whether a difference with this remedy applies."""
+    return any(each.remedy is remedy and each.error == error and each.applies(situation) for each in DIFFERENCES)
