@@ -24,6 +24,7 @@ import os
 import shutil
 import stat
 import struct
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -39,13 +40,15 @@ from keelfs.protos.meta_service_pb2 import Caller
 from keelfs.rpc.admin_client import AdminClient
 from tests.kit import acl_text
 from tests.kit.budget import Budget
+from tests.kit.needs import require
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
-from tests.system.fuse.file_io import runs
+from tests.system.fuse.file_io import programs, runs
 from tests.system.fuse.file_io.steps import Step, random_script
 from tests.system.fuse.file_io.workers import Worker
+from tests.system.fuse.shell import sh
 
 USER = 65534
 #: The supplementary groups of each calling uid.
@@ -737,3 +740,23 @@ def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: list[Pa
         workers = [stack.enter_context(Worker()) for _ in range(5)]
         for seed in budget.seeds():
             runs.run_appenders(workers, mounts, scratch, seed)
+
+
+def program_cases() -> Iterator[Any]:
+    """Yield each program with each kind of mount. `make test` has the cheap ones, with the default driver."""
+    for name, kind in itertools.product(programs.SCRIPTS, MOUNT_KINDS):
+        is_quick = kind == "kernel" and name in ("xz", "cp", "dd", "tar", "numpy")
+        yield pytest.param(name, kind, marks=() if is_quick else pytest.mark.full)
+
+
+@pytest.mark.parametrize(("name", "kind"), list(program_cases()))
+def test_a_program_leaves_the_same_files_as_on_a_local_disk(name: str, mounts: list[Path], home: Path) -> None:
+    needs, script = programs.SCRIPTS[name]
+    require(*needs)
+    programs.make_inputs(home)
+    local = home / "local"
+    for directory in (local, mounts[0] / home.name):
+        directory.mkdir()
+        sh(script, directory, IN=str(home), PYTHON=sys.executable)
+    for mount in mounts:
+        programs.compare_trees(mount / home.name, local)

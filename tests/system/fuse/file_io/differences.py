@@ -73,6 +73,12 @@ DIFFERENCES: Final = (
         Remedy.REFUSAL,
         "ENOTSUP",
     ),
+    Difference(
+        "with O_DIRECT, io_uring does not advance the file position; nor does it on ext4, unless the file grows",
+        "kiocb_done (io_uring/rw.c) stores the position only for requests that were not queued",
+        lambda now: now.via == "io_uring" and "offset" not in now.arguments and now.status_flags & os.O_DIRECT,
+        Remedy.POSITION,
+    ),
 )
 
 
