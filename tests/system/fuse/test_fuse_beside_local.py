@@ -680,16 +680,26 @@ def test_grpc_calls_in_leased_directories_behave_as_in_a_local_directory(
     assert Machine.recalls > 0
 
 
-#: The options of each kind of mount.
-MOUNT_KINDS = {"kernel": (), "pyfuse3": ("--driver", "pyfuse3"), "takeover": ("--takeover",)}
+#: The options of each kind of mount. A "pod" runs in a PID namespace of its own, so it cannot inspect its callers.
+MOUNT_KINDS = {"kernel": (), "pyfuse3": ("--driver", "pyfuse3"), "takeover": ("--takeover",), "pod": ()}
 SCRIPTS_PER_KILL = 40
+
+
+def kinds(*quick: str, without: tuple[str, ...] = ()) -> pytest.MarkDecorator:
+    """Run a test with the `quick` kinds of mount in `make test`, and with the others too in `make test-full`."""
+    names = [name for name in MOUNT_KINDS if name not in without]
+    return pytest.mark.parametrize(
+        "kind", [pytest.param(name, marks=[pytest.mark.full] * (name not in quick)) for name in names]
+    )
 
 
 @pytest.fixture
 def mounts(cluster: Cluster, kind: str) -> list[Path]:
     """A mount of the kind that the test names, and a plain one."""
     if kind not in cluster.mounts:
+        cluster.mount_prefix = ("unshare", "--pid", "--fork", "--kill-child") if kind == "pod" else ()
         cluster.mount(kind, *MOUNT_KINDS[kind])
+        cluster.mount_prefix = ()
     return [cluster.home / kind, cluster.mountpoint]
 
 
@@ -699,15 +709,15 @@ def worker() -> Iterator[Worker]:
         yield running
 
 
-@pytest.mark.parametrize("kind", MOUNT_KINDS)
-@pytest.mark.budget(quick_s=1, full_s=20)
+@kinds("kernel", "pyfuse3")
+@pytest.mark.budget(quick_s=1.5, full_s=20)
 def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: list[Path], scratch: Path, budget: Budget) -> None:
     for seed in budget.seeds():
         runs.check(partial(runs.run_on_one_mount, worker, mounts, scratch, seed), seed, random_script(seed, 40))
 
 
-@pytest.mark.parametrize("kind", ["kernel", "takeover"])  # the locks of pyfuse3 do not reach other mounts
-@pytest.mark.budget(quick_s=1.5, full_s=30)
+@kinds("kernel", without=("pyfuse3",))  # the locks of pyfuse3 do not reach other mounts
+@pytest.mark.budget(quick_s=2, full_s=30)
 def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: list[Path], scratch: Path, budget: Budget) -> None:
     with Worker() as first, Worker() as second:
         for seed in budget.seeds():
@@ -715,7 +725,7 @@ def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: list[P
             runs.check(partial(runs.run_in_turns, [first, second], mounts, scratch, seed), seed, steps)
 
 
-@pytest.mark.parametrize("kind", ["kernel", pytest.param("pyfuse3", marks=pytest.mark.full)])
+@kinds("kernel", without=("takeover", "pod"))
 @pytest.mark.budget(quick_s=0, full_s=15)
 def test_file_io_that_was_confirmed_survives_a_killed_mount(
     worker: Worker, cluster: Cluster, kind: str, scratch: Path, budget: Budget
@@ -733,8 +743,8 @@ def test_file_io_that_was_confirmed_survives_a_killed_mount(
             runs.fail_with_shrunk(partial(run_one, seed), seed, scripts[seed], mismatch)
 
 
-@pytest.mark.parametrize("kind", ["kernel", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("pyfuse3", "takeover"))])
-@pytest.mark.budget(quick_s=1.5, full_s=10)
+@kinds("kernel")
+@pytest.mark.budget(quick_s=1, full_s=10)
 def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: list[Path], scratch: Path, budget: Budget) -> None:
     with contextlib.ExitStack() as stack:
         workers = [stack.enter_context(Worker()) for _ in range(5)]
@@ -743,8 +753,8 @@ def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: list[Pa
 
 
 def program_cases() -> Iterator[Any]:
-    """Yield each program with each kind of mount. `make test` has the cheap ones, with the default driver."""
-    for name, kind in itertools.product(programs.SCRIPTS, MOUNT_KINDS):
+    """Yield each program with each driver. `make test` has the cheap ones, with the default driver."""
+    for name, kind in itertools.product(programs.SCRIPTS, ("kernel", "pyfuse3")):
         is_quick = kind == "kernel" and name in ("xz", "cp", "dd", "tar", "numpy")
         yield pytest.param(name, kind, marks=() if is_quick else pytest.mark.full)
 

@@ -6,6 +6,7 @@ so hide the faults that programs meet. What the comparison needs to know, it lea
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import errno
 import fcntl
@@ -59,7 +60,7 @@ def expect_equal(what: str, ours: Any, local: Any) -> None:
     if ours == local:
         return
     if isinstance(ours, bytes) and isinstance(local, bytes):
-        first = len(os.path.commonprefix([ours, local]))
+        first = bisect.bisect(range(min(len(ours), len(local))), False, key=lambda at: ours[: at + 1] != local[: at + 1])
         ours, local = (f"{len(each)} bytes with {each[first : first + 8].hex()!r} at {first}" for each in (ours, local))
     ours, local = (f"{len(each)} bytes" if isinstance(each, bytes) else each for each in (ours, local))
     raise Mismatch(f"{what}: {ours} on the mount, but {local} locally")
@@ -216,10 +217,9 @@ class Pair:
             arguments["source_offset"] = max(0, self._size(source) + int(arguments["source_offset"].removeprefix("end")))
         if step.call in ("load", "store"):
             mapping = self.local.mappings[arguments["mapping"]]
-            if not mapping.start <= arguments["offset"] < mapping.end:
-                arguments["offset"] = mapping.start
             # mmap(2) leaves open what becomes of bytes that are stored beyond the end of the file.
             end = min(mapping.end, size) if step.call == "store" else mapping.end
+            arguments["offset"] = mapping.start + (arguments["offset"] - mapping.start) % max(1, end - mapping.start)
             arguments["size"] = min(arguments["size"], end - arguments["offset"], MIB // 2)
         if "fd" not in arguments:
             return Situation(step.call, arguments, size=size, resized_elsewhere=name in self._resized_elsewhere)

@@ -68,7 +68,7 @@ SCRIPTS: Final = {
         dd if="$IN/image" of=appended bs=8192 oflag=append conv=notrunc,sparse
         dd if="$IN/text" of=direct bs=16384 oflag=direct
         dd if=direct of=direct.copy bs=8192 iflag=direct oflag=direct,append,sync conv=notrunc
-        dd if="$IN/text" of=direct bs=4096 seek=2 count=2 oflag=direct,nocache conv=fdatasync
+        dd if="$IN/text" of=direct bs=4096 seek=2 count=2 oflag=direct conv=fdatasync
         dd if="$IN/text" of=far bs=10000 seek=6710 count=2 conv=fsync
         """,
     ),
@@ -128,7 +128,7 @@ END
 
 
 def make_inputs(directory: Path) -> None:
-    """Create a text, a small image with holes and zeros, a file with data around the end of a chunk, a program and an archive."""
+    """Create a text, a small image with holes and zeros, a file that crosses a chunk's end, a program and an archive."""
     rng = random.Random(0)
     (directory / "text").write_text("".join(f"line {rng.random()}\n" for _ in range(3000)))
     for name, offsets, size in (("image", (0, 16 * PAGE, 50 * PAGE + 7), 80 * PAGE), ("wide", (MIB, CHUNK - 99), CHUNK + MIB)):

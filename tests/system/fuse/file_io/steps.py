@@ -156,6 +156,8 @@ class _Author:
                 steps.append(step("turn", process=self.process, lock=lock))
             if not self.access[self.process]:
                 steps.append(self.open(self.one("O_RDWR", "O_RDWR", "O_WRONLY")))
+                if self.chance(0.5):
+                    steps.append(self.write())
             [kind] = self.random.choices(list(self.kinds), list(self.kinds.values()))
             chosen = getattr(self, kind)()
             if self.forks and chosen.call not in ("open", "close", "dup", "mmap", "munmap"):
@@ -240,7 +242,7 @@ class _Author:
             slots.add(slot := self.one(0, 1))
             kind = self.one("shared", "shared", "shared", "private", "read-only")
             fd = self.fd("O_WRONLY", "O_RDONLY") if kind == "shared" else self.fd("O_WRONLY")
-            start = max(0, self.one(*self.places) - PAGE)
+            start = self.one(0, max(0, self.one(*self.places) - PAGE))
             return step("mmap", fd=fd, slot=slot, kind=kind, offset=start, size=max(self.sizes) + 4 * PAGE)
         slot = self.one(*sorted(slots))
         call = self.one(*["store"] * 5, *["load"] * 3, "msync", "msync", "munmap")
