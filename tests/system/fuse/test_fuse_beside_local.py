@@ -682,6 +682,12 @@ def test_grpc_calls_in_leased_directories_behave_as_in_a_local_directory(
 
 #: The options of each kind of mount. A "pod" runs in a PID namespace of its own, so it cannot inspect its callers.
 MOUNT_KINDS = {"kernel": (), "pyfuse3": ("--driver", "pyfuse3"), "takeover": ("--takeover",), "pod": ()}
+#: The mount must be a child of the process that unshares. That process closes its copy of the pipe that reports readiness.
+IN_PID_NAMESPACE = (
+    *("unshare", "--pid", "bash", "-c"),
+    'setpriv --pdeathsig TERM "$@" & for fd in /proc/$$/fd/*; do eval "exec ${fd##*/}>&-"; done; wait $!',
+    "pod",
+)
 SCRIPTS_PER_KILL = 40
 
 
@@ -694,13 +700,13 @@ def kinds(*quick: str, without: tuple[str, ...] = ()) -> pytest.MarkDecorator:
 
 
 @pytest.fixture
-def mounts(cluster: Cluster, kind: str) -> list[Path]:
+def mounts(cluster: Cluster, kind: str) -> runs.Mounts:
     """A mount of the kind that the test names, and a plain one."""
     if kind not in cluster.mounts:
-        cluster.mount_prefix = ("unshare", "--pid", "--fork", "--kill-child") if kind == "pod" else ()
+        cluster.mount_prefix = IN_PID_NAMESPACE if kind == "pod" else ()
         cluster.mount(kind, *MOUNT_KINDS[kind])
         cluster.mount_prefix = ()
-    return [cluster.home / kind, cluster.mountpoint]
+    return runs.Mounts(cluster.home / kind, "pyfuse3" if kind == "pyfuse3" else "kernel", cluster.mountpoint)
 
 
 @pytest.fixture
@@ -711,14 +717,14 @@ def worker() -> Iterator[Worker]:
 
 @kinds("kernel", "pyfuse3")
 @pytest.mark.budget(quick_s=1.5, full_s=20)
-def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: list[Path], scratch: Path, budget: Budget) -> None:
+def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
     for seed in budget.seeds():
         runs.check(partial(runs.run_on_one_mount, worker, mounts, scratch, seed), seed, random_script(seed, 40))
 
 
 @kinds("kernel", without=("pyfuse3",))  # the locks of pyfuse3 do not reach other mounts
 @pytest.mark.budget(quick_s=2, full_s=30)
-def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: list[Path], scratch: Path, budget: Budget) -> None:
+def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
     with Worker() as first, Worker() as second:
         for seed in budget.seeds():
             steps = random_script(seed, 30, in_turns=True)
@@ -730,7 +736,7 @@ def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: list[P
 def test_file_io_that_was_confirmed_survives_a_killed_mount(
     worker: Worker, cluster: Cluster, kind: str, scratch: Path, budget: Budget
 ) -> None:
-    run_all = partial(runs.run_before_a_kill, worker, cluster, MOUNT_KINDS[kind], scratch)
+    run_all = partial(runs.run_before_a_kill, worker, cluster, kind, scratch)
 
     def run_one(seed: int, steps: list[Step]) -> None:
         for mismatch in run_all({seed: steps}).values():
@@ -745,7 +751,7 @@ def test_file_io_that_was_confirmed_survives_a_killed_mount(
 
 @kinds("kernel")
 @pytest.mark.budget(quick_s=1, full_s=10)
-def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: list[Path], scratch: Path, budget: Budget) -> None:
+def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
     with contextlib.ExitStack() as stack:
         workers = [stack.enter_context(Worker()) for _ in range(5)]
         for seed in budget.seeds():
@@ -760,13 +766,13 @@ def program_cases() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("name", "kind"), list(program_cases()))
-def test_a_program_leaves_the_same_files_as_on_a_local_disk(name: str, mounts: list[Path], home: Path) -> None:
+def test_a_program_leaves_the_same_files_as_on_a_local_disk(name: str, mounts: runs.Mounts, home: Path) -> None:
     needs, script = programs.SCRIPTS[name]
     require(*needs)
     programs.make_inputs(home)
     local = home / "local"
-    for directory in (local, mounts[0] / home.name):
+    for directory in (local, mounts.first / home.name):
         directory.mkdir()
         sh(script, directory, IN=str(home), PYTHON=sys.executable)
-    for mount in mounts:
+    for mount in (mounts.first, mounts.second):
         programs.compare_trees(mount / home.name, local)

@@ -36,13 +36,13 @@ class Appender(NamedTuple):
     def record(self, number: int) -> bytes:
         return _HEADER.pack(self.writer, number).ljust(self.sizes[number], bytes([65 + self.writer * 16 + number % 16]))
 
-    def situation(self) -> Situation:
+    def situation(self, driver: str) -> Situation:
         arguments = {"via": self.via, "flags": self.rw_flags, "segments": self.segments, "size": max(self.sizes)}
         flags = bits(self.open_flags)
-        return Situation("write", arguments, flags, flags | os.O_APPEND * (self.appending == "setfl"))
+        return Situation("write", arguments, driver, flags, flags | os.O_APPEND * (self.appending == "setfl"))
 
 
-def random_appender(rng: random.Random, writer: int) -> Appender:
+def random_appender(rng: random.Random, writer: int, driver: str) -> Appender:
     while True:
         appending = rng.choice(["open", "open", "setfl", "write"])
         via = rng.choice(["plain", "plain", "p", "v", "v2", "aio", "io_uring"])
@@ -59,7 +59,7 @@ def random_appender(rng: random.Random, writer: int) -> Appender:
         segments = 0 if via in ("plain", "p") else rng.choice([1, 2, 17, 300])
         flags = ("|".join(open_flags), via, "|".join(rw_flags))
         appender = Appender(writer, appending, *flags, segments, rng.choice([0, 1, 4000]), tuple(sizes), rng.choice([1, 3, 99]))
-        if not needs(Remedy.NOT_CONCURRENTLY, appender.situation()):
+        if not needs(Remedy.NOT_CONCURRENTLY, appender.situation(driver)):
             return appender
 
 

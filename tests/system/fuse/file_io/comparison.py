@@ -99,7 +99,8 @@ class Pair:
     `confirmed` has the ranges of each file that a call has confirmed as durable, and that no later call has changed.
     """
 
-    def __init__(self, ours: Path, local: Path) -> None:
+    def __init__(self, ours: Path, local: Path, driver: str) -> None:
+        self._driver = driver
         self.ours = Files(ours, is_local=False)
         self.local = Files(local, is_local=True)
         self.confirmed: dict[str, list[Range]] = {}
@@ -222,10 +223,11 @@ class Pair:
             arguments["offset"] = mapping.start + (arguments["offset"] - mapping.start) % max(1, end - mapping.start)
             arguments["size"] = min(arguments["size"], end - arguments["offset"], MIB // 2)
         if "fd" not in arguments:
-            return Situation(step.call, arguments, size=size, resized_elsewhere=name in self._resized_elsewhere)
+            return Situation(step.call, arguments, self._driver, size=size, resized_elsewhere=name in self._resized_elsewhere)
         return Situation(
             step.call,
             arguments,
+            self._driver,
             self._open_flags[arguments["fd"]],
             fcntl.fcntl(self.ours.fds[arguments["fd"]].number, fcntl.F_GETFL),
             size,

@@ -18,6 +18,7 @@ class Situation:
 
     call: str
     arguments: dict[str, Any]
+    driver: str
     open_flags: int = 0  # of the descriptor on the mount, when it was opened
     status_flags: int = 0  # and now
     size: int = 0
@@ -78,6 +79,12 @@ DIFFERENCES: Final = (
         "kiocb_done (io_uring/rw.c) stores the position only for requests that were not queued",
         lambda now: now.via == "io_uring" and "offset" not in now.arguments and now.status_flags & os.O_DIRECT,
         Remedy.POSITION,
+    ),
+    Difference(
+        "without a lock, RWF_APPEND on a descriptor without O_APPEND can overwrite what another mount appends",
+        "fuse_write_flags (fs/fuse/file.c) does not pass IOCB_APPEND on, so the mount sees a pwrite",
+        lambda now: now.has("RWF_APPEND") and not now.status_flags & os.O_APPEND,
+        Remedy.NOT_CONCURRENTLY,
     ),
 )
 

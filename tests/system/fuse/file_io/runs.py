@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import pytest
 
@@ -27,15 +27,24 @@ _ACL: Final = acl_text.to_bytes(f"u::rwx,u:{_USER}:rwx,g::rx,m::rwx,o::")
 _SHRINKING_S: Final = 20
 
 
+class Mounts(NamedTuple):
+    """The mount under test and its driver, and a second mount with the default driver."""
+
+    first: Path
+    driver: str
+    second: Path
+
+
 class Place:
     """A new directory on two mounts, and a local one. The seed decides who works there, and who has created it.
 
     The mount that creates a directory gets a lease on it. So if the second mount does, the first one begins without a lease.
     """
 
-    def __init__(self, mounts: Sequence[Path], scratch: Path, seed: int) -> None:
+    def __init__(self, mounts: Mounts, scratch: Path, seed: int) -> None:
         self.local = Path(tempfile.mkdtemp(dir=scratch))
-        self.on = [mount / self.local.name for mount in mounts]
+        self.on = [mount / self.local.name for mount in (mounts.first, mounts.second)]
+        self.drivers = (mounts.driver, "kernel")
         self.uid = _USER if seed % 3 == 1 else 0
         created = self.on[seed % 2]
         created.mkdir()
@@ -43,13 +52,17 @@ class Place:
             for directory, name in itertools.product((created, self.local), (acl_text.ACCESS, acl_text.DEFAULT)):
                 os.setxattr(directory, name, _ACL)
 
+    def call(self, worker: Worker, mount: int, method: str, *arguments: object) -> Any:
+        """Call a method of the worker's `Pair` for one of the mounts."""
+        return worker.call(on_pair, self.on[mount], self.local, self.drivers[mount], method, *arguments, uid=self.uid)
+
     def remove(self) -> None:
         shutil.rmtree(self.local)
         shutil.rmtree(self.on[0])
 
 
 @contextlib.contextmanager
-def _place_for(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Path, seed: int) -> Iterator[Place]:
+def _place_for(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed: int) -> Iterator[Place]:
     place = Place(mounts, scratch, seed)
     try:
         yield place
@@ -62,16 +75,16 @@ def _place_for(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Path,
     place.remove()
 
 
-def run_on_one_mount(worker: Worker, mounts: Sequence[Path], scratch: Path, seed: int, steps: list[Step]) -> None:
+def run_on_one_mount(worker: Worker, mounts: Mounts, scratch: Path, seed: int, steps: list[Step]) -> None:
     """Make the steps on the first mount. Then compare the files there, and on the second mount, which sees what was stored."""
     with _place_for([worker], mounts, scratch, seed) as place:
-        worker.call(on_pair, place.on[0], place.local, "run", steps, uid=place.uid)
-        worker.call(on_pair, place.on[0], place.local, "close", uid=place.uid)
+        place.call(worker, 0, "run", steps)
+        place.call(worker, 0, "close")
         for directory in place.on:
             worker.call(compare_directories, directory, place.local)
 
 
-def run_in_turns(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Path, seed: int, steps: list[Step]) -> None:
+def run_in_turns(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed: int, steps: list[Step]) -> None:
     """Make the steps in two processes, each with a mount of its own."""
     turns: list[list[Step]] = []
     for step in steps:
@@ -85,30 +98,30 @@ def run_in_turns(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Pat
                 workers[0].call(Path.touch, directory / name, uid=place.uid)
         for turn, *rest in turns:
             process, lock = turn.arguments["process"], turn.arguments["lock"]
-            workers[process].call(on_pair, place.on[process], place.local, "run_turn", lock, rest, uid=place.uid)
-        for worker, directory in zip(workers, place.on, strict=True):
-            worker.call(on_pair, directory, place.local, "close", uid=place.uid)
+            place.call(workers[process], process, "run_turn", lock, rest)
+        for process, worker in enumerate(workers):
+            place.call(worker, process, "close")
         for directory in place.on:
             workers[0].call(compare_directories, directory, place.local)
 
 
 def run_before_a_kill(
-    worker: Worker, cluster: Cluster, options: Sequence[str], scratch: Path, scripts: dict[int, list[Step]]
+    worker: Worker, cluster: Cluster, driver: str, scratch: Path, scripts: dict[int, list[Step]]
 ) -> dict[int, Mismatch]:
     """Run the script of each seed on a new mount, and kill it with all files open. Return the mismatches by seed.
 
     Starting a mount costs as much as many scripts, so they share one.
     """
-    mounts = [cluster.mount("killed", *options), cluster.mountpoint]
+    mounts = Mounts(cluster.mount("killed", "--driver", driver), driver, cluster.mountpoint)
     places = {seed: Place(mounts, scratch, seed) for seed in scripts}
     confirmed, mismatches = {}, {}
     for seed, place in places.items():
         try:
-            confirmed[seed] = worker.call(on_pair, place.on[0], place.local, "run", scripts[seed], uid=place.uid)
+            confirmed[seed] = place.call(worker, 0, "run", scripts[seed])
         except Mismatch as mismatch:
             mismatches[seed] = mismatch
     with cluster.admin() as admin:
-        [session] = [each.session for each in admin.status().sessions if f":{mounts[0]} (" in each.client]
+        [session] = [each.session for each in admin.status().sessions if f":{mounts.first} (" in each.client]
     cluster.kill_mount("killed")
     cluster.keelfs("client", "evict", cluster.url, session)
     worker.call(drop_pairs)
@@ -176,10 +189,11 @@ def check(run: Callable[[list[Step]], None], seed: int, steps: list[Step]) -> No
     fail_with_shrunk(run, seed, steps, mismatch)
 
 
-def run_appenders(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Path, seed: int) -> None:
+def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed: int) -> None:
     """Let two or three of five workers append to a file on two mounts, while one more on each mount follows it."""
     rng = random.Random(seed)
-    appenders = [random_appender(rng, writer) for writer in range(rng.choice([2, 2, 3]))]
+    place = Place(mounts, scratch, seed)
+    appenders = [random_appender(rng, writer, place.drivers[writer % 2]) for writer in range(rng.choice([2, 2, 3]))]
     followers = [
         (
             rng.choice(["O_RDONLY", "O_RDONLY|O_DIRECT", "O_RDWR", "O_RDWR|O_APPEND"]),
@@ -187,7 +201,6 @@ def run_appenders(workers: Sequence[Worker], mounts: Sequence[Path], scratch: Pa
         )
         for _ in range(rng.choice([0, 1, 2, 2]))
     ]
-    place = Place(mounts, scratch, seed)
     paths = [directory / "log" for directory in place.on]
     ended = place.local / "ended"
     try:

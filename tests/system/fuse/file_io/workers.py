@@ -54,10 +54,10 @@ class Worker:
         return self.result()
 
 
-def on_pair(ours: Path, local: Path, method: str, *arguments: Any) -> Any:
+def on_pair(ours: Path, local: Path, driver: str, method: str, *arguments: Any) -> Any:
     """Call a method of this worker's pair for two directories, and return the confirmed ranges."""
     if local not in _PAIRS:
-        _PAIRS[local] = Pair(ours, local)
+        _PAIRS[local] = Pair(ours, local, driver)
     getattr(_PAIRS[local], method)(*arguments)
     return _PAIRS[local].confirmed
 
