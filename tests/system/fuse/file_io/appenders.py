@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
-import hashlib
 import os
 import random
 import struct
@@ -82,26 +81,23 @@ def append(path: Path, appender: Appender) -> None:
 
 
 def follow(path: Path, flags: str, via: str, ended: Path) -> bytes:
-    """Read the file as `tail -f` does, until the local file `ended` exists. Return the digest of all that was read."""
+    """Read the file as `tail -f` does, until the local file `ended` exists. Return all that was read."""
     memory = Memory(bytes(MIB))
-    digest = hashlib.sha256()
-    offset = 0
+    seen = bytearray()
     with open(os.open(path, bits(flags)), "rb", buffering=0) as file:
 
         def read_to_the_end() -> bool:
-            nonlocal offset
             is_last = ended.exists()
-            while count := transfer("read", file.fileno(), via, [(memory.address, MIB)], offset, ""):
-                digest.update(memory.bytes[:count])
-                offset += count
+            while count := transfer("read", file.fileno(), via, [(memory.address, MIB)], len(seen), ""):
+                seen.extend(memory.bytes[:count])
             return is_last
 
         wait_for(read_to_the_end, "the writers' end")
-    return digest.digest()
+    return bytes(seen)
 
 
 def check_records(path: Path, appenders: list[Appender]) -> bytes:
-    """Check that the file has each record whole, and in its writer's order. Return its digest."""
+    """Check that the file has each record whole, and in its writer's order. Return its contents."""
     contents = path.read_bytes()
     expect_equal("the size", len(contents), sum(sum(appender.sizes) for appender in appenders))
     counts = [0] * len(appenders)
@@ -114,4 +110,4 @@ def check_records(path: Path, appenders: list[Appender]) -> bytes:
         expect_equal(f"record {number} of writer {writer}", contents[offset : offset + len(record)], record)
         counts[writer] += 1
         offset += len(record)
-    return hashlib.sha256(contents).digest()
+    return contents

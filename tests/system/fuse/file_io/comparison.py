@@ -56,14 +56,14 @@ def in_child(call: Callable[[], Any]) -> Any:
     return result
 
 
-def expect_equal(what: str, ours: Any, local: Any) -> None:
+def expect_equal(what: str, ours: Any, local: Any, where: str = "locally") -> None:
     if ours == local:
         return
     if isinstance(ours, bytes) and isinstance(local, bytes):
         first = bisect.bisect(range(min(len(ours), len(local))), False, key=lambda at: ours[: at + 1] != local[: at + 1])
         ours, local = (f"{len(each)} bytes with {each[first : first + 8].hex()!r} at {first}" for each in (ours, local))
     ours, local = (f"{len(each)} bytes" if isinstance(each, bytes) else each for each in (ours, local))
-    raise Mismatch(f"{what}: {ours} on the mount, but {local} locally")
+    raise Mismatch(f"{what}: {ours} on the mount, but {local} {where}")
 
 
 def data_ranges(fd: int) -> Iterator[Range]:

@@ -81,6 +81,12 @@ DIFFERENCES: Final = (
         Remedy.POSITION,
     ),
     Difference(
+        "nor does it on a descriptor that was opened with O_WRONLY and O_DIRECT, after F_SETFL has cleared O_DIRECT",
+        "fuse_direct_write_iter (fs/fuse/file.c) leaves the position to fuse_direct_IO, which does not store it",
+        lambda now: now.via == "io_uring" and now.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT,
+        Remedy.POSITION,
+    ),
+    Difference(
         "without a lock, RWF_APPEND on a descriptor without O_APPEND can overwrite what another mount appends",
         "fuse_write_flags (fs/fuse/file.c) does not pass IOCB_APPEND on, so the mount sees a pwrite",
         lambda now: now.has("RWF_APPEND") and not now.status_flags & os.O_APPEND,

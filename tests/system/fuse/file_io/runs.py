@@ -18,7 +18,7 @@ import pytest
 from tests.kit import acl_text
 from tests.kit.real.cluster import Cluster
 from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender
-from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file
+from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file, expect_equal
 from tests.system.fuse.file_io.steps import Step
 from tests.system.fuse.file_io.workers import Worker, drop_pairs, on_pair
 
@@ -213,10 +213,10 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
             workers[appender.writer].result()
         ended.touch()
         followed = [workers[3 + number].result() for number in range(len(followers))]
-        digests = {workers[0].call(check_records, path, appenders) for path in paths}
-        for number, digest in enumerate(followed):
-            if digests != {digest}:
-                raise Mismatch(f"follower {number} has read other bytes than the file has")
+        contents = [workers[0].call(check_records, path, appenders) for path in paths]
+        expect_equal("the second mount's file", contents[1], contents[0], "on the first")
+        for number, seen in enumerate(followed):
+            expect_equal(f"follower {number} has read", seen, contents[0], "in the file")
     except Mismatch as mismatch:
         raise Mismatch("\n".join(map(str, [f"seed {seed}: {mismatch}", *appenders, f"followers: {followers}"]))) from None
     place.remove()
