@@ -110,8 +110,6 @@ class Pair:
         self._stored_by_mapping: set[str] = set()
         self._lock = ""
         self._locked: list[int] = []
-        self._sizes_at_unlock: dict[str, int] = {}
-        self._resized_elsewhere: set[str] = set()
 
     def run(self, steps: list[Step]) -> None:
         for each in steps:
@@ -124,7 +122,6 @@ class Pair:
         """Lock the files, make the steps, and unlock."""
         self._lock = lock
         self._take_locks()
-        self._resized_elsewhere = {name for name, size in self._sizes_at_unlock.items() if size != self._size(name)}
         self.run(steps)
         for slot, mapping in list(self.local.mappings.items()):
             if mapping.kind == "private":
@@ -133,7 +130,6 @@ class Pair:
                 self._both("msync", mapping=slot)  # locks cover only what a mapping has synced
         self._dirty.clear()
         self._release_locks()
-        self._sizes_at_unlock = {name: self._size(name) for name in self._observers}
         self._lock = ""
 
     def close(self) -> None:
@@ -223,7 +219,7 @@ class Pair:
             arguments["offset"] = mapping.start + (arguments["offset"] - mapping.start) % max(1, end - mapping.start)
             arguments["size"] = min(arguments["size"], end - arguments["offset"], MIB // 2)
         if "fd" not in arguments:
-            return Situation(step.call, arguments, self._driver, size=size, resized_elsewhere=name in self._resized_elsewhere)
+            return Situation(step.call, arguments, self._driver, size=size)
         return Situation(
             step.call,
             arguments,
@@ -232,8 +228,6 @@ class Pair:
             fcntl.fcntl(self.ours.fds[arguments["fd"]].number, fcntl.F_GETFL),
             size,
             self.local.position(arguments["fd"]),
-            name in self._dirty,
-            source in self._resized_elsewhere,
         )
 
     def _is_undefined(self, now: Situation) -> bool:
@@ -256,10 +250,7 @@ class Pair:
             return in_child(call) if forked else call()
 
         name = self._name(now.arguments)
-        if needs(Remedy.FSTAT_FIRST, now):
-            self._both("fstat", fd=now.arguments.get("source", now.arguments["fd"]))
-        if needs(Remedy.FSYNC_FIRST, now):
-            self._both("sync", fd=now.arguments["fd"], via="plain", how="fsync")
+        os.umask(0 if needs(Remedy.NO_UMASK, now) else 0o022)
         ours = make(self.ours)
         if now.arguments.get("whence") in ("SEEK_DATA", "SEEK_HOLE"):
             self._check_hole_search(now, ours)

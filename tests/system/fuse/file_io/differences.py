@@ -1,6 +1,6 @@
 """Every difference from a local disk that the comparison accepts, with the function of Linux that forces it.
 
-An entry belongs here only if no FUSE server can avoid the difference. Keep each condition as narrow as its cause.
+An entry belongs here only if the driver cannot avoid the difference. Keep each condition as narrow as its cause.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ class Situation:
     status_flags: int = 0  # and now
     size: int = 0
     position: int = 0
-    has_dirty_pages: bool = False  # a shared mapping has changed the file since the last sync
-    resized_elsewhere: bool = False  # the other mount has changed the size since this process's last turn
 
     @property
     def via(self) -> str:
@@ -46,8 +44,7 @@ class Remedy(enum.Enum):
 
     REFUSAL = enum.auto()  # if the mount fails with `error`, the step is left out locally, so it must have had no effect
     POSITION = enum.auto()  # the position on the mount is set to the local one
-    FSTAT_FIRST = enum.auto()
-    FSYNC_FIRST = enum.auto()
+    NO_UMASK = enum.auto()  # both calls are made with the umask 0
     NOT_CONCURRENTLY = enum.auto()  # mounts that append at the same time, without a lock, do not use this call
 
 
@@ -90,6 +87,26 @@ DIFFERENCES: Final = (
         "without a lock, RWF_APPEND on a descriptor without O_APPEND can overwrite what another mount appends",
         "fuse_write_flags (fs/fuse/file.c) does not pass IOCB_APPEND on, so the mount sees a pwrite",
         lambda now: now.has("RWF_APPEND") and not now.status_flags & os.O_APPEND,
+        Remedy.NOT_CONCURRENTLY,
+    ),
+    # The library pyfuse3 forces the rest.
+    Difference(
+        "with pyfuse3, fallocate and O_TMPFILE are refused",
+        "pyfuse3 has no handlers for them, so fuse_file_fallocate and fuse_tmpfile (fs/fuse) get ENOSYS",
+        lambda now: now.driver == "pyfuse3" and (now.call == "fallocate" or now.has("O_TMPFILE")),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "with pyfuse3, the umask applies even below a default ACL",
+        "pyfuse3 does not ask for FUSE_DONT_MASK, so fuse_create_open (fs/fuse/dir.c) applies it",
+        lambda now: now.driver == "pyfuse3" and now.has("O_CREAT"),
+        Remedy.NO_UMASK,
+    ),
+    Difference(
+        "with pyfuse3 and without a lock, an O_APPEND that F_SETFL has set can overwrite what another mount appends",
+        "pyfuse3 does not pass the flags of a WRITE on",
+        lambda now: now.driver == "pyfuse3" and now.status_flags & ~now.open_flags & os.O_APPEND,
         Remedy.NOT_CONCURRENTLY,
     ),
 )
