@@ -45,6 +45,7 @@ _KINDS: Final = {
     "dup": (1, 0.3),
     "setfl": (3, 0.5),
     "lseek": (3, 0.6),
+    "find_hole": (3, 0.3),
     "fstat": (1, 0.4),
     "ftruncate": (2, 0.5),
     "fallocate": (2, 0.3),
@@ -156,8 +157,10 @@ class _Author:
                 steps.append(step("turn", process=self.process, lock=lock))
             if not self.access[self.process]:
                 steps.append(self.open(self.one("O_RDWR", "O_RDWR", "O_WRONLY")))
-                if self.chance(0.5):
+                if self.chance(0.4):
                     steps.append(self.write())
+                elif self.chance(0.4):
+                    steps.append(step("ftruncate", fd=self.fd(), offset=max(self.places) + 3 * PAGE))
             [kind] = self.random.choices(list(self.kinds), list(self.kinds.values()))
             chosen = getattr(self, kind)()
             if self.forks and chosen.call not in ("open", "close", "dup", "mmap", "munmap"):
@@ -212,10 +215,13 @@ class _Author:
         return step("read", **self.transfer(self.fd("O_WRONLY"), self.rw_flags))
 
     def lseek(self) -> Step:
-        whence = self.one("SEEK_SET", "SEEK_SET", "SEEK_CUR", "SEEK_END", "SEEK_DATA", "SEEK_HOLE")
+        whence = self.one("SEEK_SET", "SEEK_SET", "SEEK_CUR", "SEEK_END")
         if whence in ("SEEK_CUR", "SEEK_END"):
             return step("lseek", fd=self.fd(), offset=self.one(0, 0, -1, -100, -PAGE, 1, 2 * PAGE), whence=whence)
         return step("lseek", fd=self.fd(), offset=self.offset(), whence=whence)
+
+    def find_hole(self) -> Step:
+        return step("lseek", fd=self.fd(), offset=self.one(0, self.offset()), whence=self.one("SEEK_DATA", "SEEK_HOLE"))
 
     def fstat(self) -> Step:
         return step("fstat", fd=self.fd())
