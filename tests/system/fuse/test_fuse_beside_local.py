@@ -744,7 +744,7 @@ def test_file_io_that_was_confirmed_survives_a_killed_mount(
 
     for round_seed in budget.seeds():
         seeds = range(round_seed * SCRIPTS_PER_KILL, (round_seed + 1) * SCRIPTS_PER_KILL)
-        scripts = {seed: random_script(seed, 2 + seed % 11, syncing=True) for seed in seeds}
+        scripts = {seed: random_script(seed, 1 + seed % 7, syncing=True) for seed in seeds}
         for seed, mismatch in run_all(scripts).items():
             runs.fail_with_shrunk(partial(run_one, seed), seed, scripts[seed], mismatch)
 

@@ -115,19 +115,20 @@ def run_before_a_kill(
     mounts = Mounts(cluster.mount("killed", "--driver", driver), driver, cluster.mountpoint)
     places = {seed: Place(mounts, scratch, seed) for seed in scripts}
     confirmed, mismatches = {}, {}
-    for seed, place in places.items():
-        try:
-            confirmed[seed] = place.call(worker, 0, "run", scripts[seed])
-        except Mismatch as mismatch:
-            mismatches[seed] = mismatch
     with cluster.admin() as admin:
         [session] = [each.session for each in admin.status().sessions if f":{mounts.first} (" in each.client]
+    # The last steps come directly before the kill, because a mount stores all data after some seconds anyway.
+    for part, seed in itertools.product((slice(-1), slice(-1, None)), scripts):
+        try:
+            confirmed[seed] = places[seed].call(worker, 0, "run", scripts[seed][part])
+        except Mismatch as mismatch:
+            mismatches.setdefault(seed, mismatch)
     cluster.kill_mount("killed")
     cluster.keelfs("client", "evict", cluster.url, session)
     worker.call(drop_pairs)
     for seed, files in confirmed.items():
         for name, ranges in files.items():
-            if ranges and (places[seed].local / name).exists():
+            if ranges and seed not in mismatches and (places[seed].local / name).exists():
                 try:
                     worker.call(compare_file, places[seed].on[1] / name, places[seed].local / name, ranges)
                 except Mismatch as mismatch:

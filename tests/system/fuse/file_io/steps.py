@@ -99,8 +99,7 @@ class _Author:
         self.rw_flags = self.some(_RW_FLAGS)
         self.interfaces = self.random.sample(_INTERFACES, self.random.choice([1, 2, 3, 8]))
         if syncing:
-            self.rw_flags.append(self.one("RWF_DSYNC", "RWF_SYNC"))
-            self.interfaces.append(self.one("v2", "aio", "io_uring"))
+            self.open_flags.append("O_DIRECT")
         self.names = self.one("a", "a", "ab")
         self.sizes = [1, 10, 100, 512, 1000, PAGE - 1, PAGE, PAGE, PAGE + 1, 2 * PAGE, 10_000]
         self.places = [0, 0, 0, PAGE, 2 * PAGE]
@@ -167,6 +166,17 @@ class _Author:
                 chosen = chosen._replace(in_child=self.chance(0.2))
             steps.append(chosen)
         return steps
+
+    def confirmation(self) -> Step:
+        """Return a call that makes data durable."""
+        if self.mapped[self.process] and self.chance(0.7):
+            return step("msync", mapping=self.one(*sorted(self.mapped[self.process])))
+        if self.chance(0.2):
+            return self.sync()
+        self.interfaces = ["v2", "aio", "io_uring"]
+        write = self.write()
+        write.arguments["flags"] = self.flags(self.rw_flags, self.one("RWF_DSYNC", "RWF_SYNC"))
+        return write
 
     def open(self, access: str = "") -> Step:
         access = access or self.one("O_RDWR", "O_RDWR", "O_WRONLY", "O_RDONLY")
@@ -274,5 +284,9 @@ class _Author:
 
 
 def random_script(seed: int, length: int, *, in_turns: bool = False, syncing: bool = False) -> list[Step]:
-    """Return about `length` steps. `in_turns` divides them between two processes, and `syncing` favours synchronous writes."""
-    return _Author(seed, in_turns=in_turns, syncing=syncing).script(length)
+    """Return about `length` steps. `in_turns` divides them between two processes, and `syncing` ends them with a sync."""
+    author = _Author(seed, in_turns=in_turns, syncing=syncing)
+    steps = author.script(length)
+    if syncing and author.access[0]:
+        steps.append(author.confirmation())
+    return steps
