@@ -7,6 +7,9 @@ Most calls run as ordinary users, so permissions are compared too. Opens are non
 are left out, since the mount is nodev. To add a Linux-specific call that needs only a path, add a row to LINUX_CALLS.
 
 WithGrpc has one mount, and makes some of the calls through the Meta service instead.
+
+The tests of file I/O at the end cover descriptors, their flags, mappings and asynchronous calls. Their parts are in file_io/,
+and file_io/differences.py lists all that may differ. `make file-io` runs them for half an hour.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ import os
 import shutil
 import stat
 import struct
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,10 +40,15 @@ from keelfs.protos.meta_service_pb2 import Caller
 from keelfs.rpc.admin_client import AdminClient
 from tests.kit import acl_text
 from tests.kit.budget import Budget
+from tests.kit.needs import require
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
+from tests.system.fuse.file_io import programs, runs
+from tests.system.fuse.file_io.steps import Step, random_script
+from tests.system.fuse.file_io.workers import Worker
+from tests.system.fuse.shell import sh
 
 USER = 65534
 #: The supplementary groups of each calling uid.
@@ -669,3 +678,101 @@ def test_grpc_calls_in_leased_directories_behave_as_in_a_local_directory(
         assert Machine.succeeded == set(GRPC_CALLS)
         budget.run_machine(Machine, steps=30, examples=5)
     assert Machine.recalls > 0
+
+
+#: The options of each kind of mount. A "pod" runs in a PID namespace of its own, so it cannot inspect its callers.
+MOUNT_KINDS = {"kernel": (), "pyfuse3": ("--driver", "pyfuse3"), "takeover": ("--takeover",), "pod": ()}
+#: The mount must be a child of the process that unshares. That process closes its copy of the pipe that reports readiness.
+IN_PID_NAMESPACE = (
+    *("unshare", "--pid", "bash", "-c"),
+    'setpriv --pdeathsig TERM "$@" & for fd in /proc/$$/fd/*; do eval "exec ${fd##*/}>&-"; done; wait $!',
+    "pod",
+)
+SCRIPTS_PER_KILL = 40
+
+
+def kinds(*quick: str, without: tuple[str, ...] = ()) -> pytest.MarkDecorator:
+    """Run a test with the `quick` kinds of mount in `make test`, and with the others too in `make test-full`."""
+    names = [name for name in MOUNT_KINDS if name not in without]
+    return pytest.mark.parametrize(
+        "kind", [pytest.param(name, marks=[pytest.mark.full] * (name not in quick)) for name in names]
+    )
+
+
+@pytest.fixture
+def mounts(cluster: Cluster, kind: str) -> runs.Mounts:
+    """A mount of the kind that the test names, and a plain one."""
+    if kind not in cluster.mounts:
+        cluster.mount_prefix = IN_PID_NAMESPACE if kind == "pod" else ()
+        cluster.mount(kind, *MOUNT_KINDS[kind])
+        cluster.mount_prefix = ()
+    return runs.Mounts(cluster.home / kind, "pyfuse3" if kind == "pyfuse3" else "kernel", cluster.mountpoint)
+
+
+@pytest.fixture
+def worker() -> Iterator[Worker]:
+    with Worker() as running:
+        yield running
+
+
+@kinds("kernel", "pyfuse3")
+@pytest.mark.budget(quick_s=1.5, full_s=20)
+def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
+    for seed in budget.seeds():
+        runs.check(partial(runs.run_on_one_mount, worker, mounts, scratch, seed), seed, random_script(seed, 40))
+
+
+@kinds("kernel", without=("pyfuse3",))  # the locks of pyfuse3 do not reach other mounts
+@pytest.mark.budget(quick_s=2, full_s=30)
+def test_file_io_of_two_mounts_under_a_lock_is_as_on_a_local_disk(mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
+    with Worker() as first, Worker() as second:
+        for seed in budget.seeds():
+            steps = random_script(seed, 30, in_turns=True)
+            runs.check(partial(runs.run_in_turns, [first, second], mounts, scratch, seed), seed, steps)
+
+
+@kinds("kernel", without=("takeover", "pod"))
+@pytest.mark.budget(quick_s=0, full_s=15)
+def test_file_io_that_was_confirmed_survives_a_killed_mount(
+    worker: Worker, cluster: Cluster, kind: str, scratch: Path, budget: Budget
+) -> None:
+    run_all = partial(runs.run_before_a_kill, worker, cluster, kind, scratch)
+
+    def run_one(seed: int, steps: list[Step]) -> None:
+        for mismatch in run_all({seed: steps}).values():
+            raise mismatch
+
+    for round_seed in budget.seeds():
+        seeds = range(round_seed * SCRIPTS_PER_KILL, (round_seed + 1) * SCRIPTS_PER_KILL)
+        scripts = {seed: random_script(seed, 1 + seed % 7, syncing=True) for seed in seeds}
+        for seed, mismatch in run_all(scripts).items():
+            runs.fail_with_shrunk(partial(run_one, seed), seed, scripts[seed], mismatch)
+
+
+@kinds("kernel")
+@pytest.mark.budget(quick_s=1, full_s=10)
+def test_file_io_of_concurrent_appenders_keeps_each_record_whole(mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
+    with contextlib.ExitStack() as stack:
+        workers = [stack.enter_context(Worker()) for _ in range(5)]
+        for seed in budget.seeds():
+            runs.run_appenders(workers, mounts, scratch, seed)
+
+
+def program_cases() -> Iterator[Any]:
+    """Yield each program with each driver. `make test` has the cheap ones, with the default driver."""
+    for name, kind in itertools.product(programs.SCRIPTS, ("kernel", "pyfuse3")):
+        is_quick = kind == "kernel" and name in ("xz", "cp", "dd", "tar", "numpy")
+        yield pytest.param(name, kind, marks=() if is_quick else pytest.mark.full)
+
+
+@pytest.mark.parametrize(("name", "kind"), list(program_cases()))
+def test_a_program_leaves_the_same_files_as_on_a_local_disk(name: str, mounts: runs.Mounts, home: Path) -> None:
+    needs, script = programs.SCRIPTS[name]
+    require(*needs)
+    programs.make_inputs(home)
+    local = home / "local"
+    for directory in (local, mounts.first / home.name):
+        directory.mkdir()
+        sh(script, directory, IN=str(home), PYTHON=sys.executable)
+    for mount in (mounts.first, mounts.second):
+        programs.compare_trees(mount / home.name, local)

@@ -1,0 +1,117 @@
+"""Every difference from a local disk that the comparison accepts, with the function of Linux that forces it.
+
+An entry belongs here only if the driver cannot avoid the difference. Keep each condition as narrow as its cause.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+
+@dataclass(frozen=True)
+class Situation:
+    """A step, and the state of its file before it. Sizes and positions are those of the local directory."""
+
+    call: str
+    arguments: dict[str, Any]
+    driver: str
+    open_flags: int = 0  # of the descriptor on the mount, when it was opened
+    status_flags: int = 0  # and now
+    size: int = 0
+    position: int = 0
+
+    @property
+    def via(self) -> str:
+        return str(self.arguments.get("via", ""))
+
+    def has(self, *flags: str) -> bool:
+        """Return whether the call has one of these flags."""
+        return not set(flags).isdisjoint(self.arguments.get("flags", "").split("|"))
+
+    @property
+    def appends(self) -> bool:
+        if self.call != "write" or self.has("RWF_NOAPPEND"):
+            return False
+        return self.has("RWF_APPEND") or bool(self.status_flags & os.O_APPEND)
+
+
+class Remedy(enum.Enum):
+    """How the comparison goes on."""
+
+    REFUSAL = enum.auto()  # if the mount fails with `error`, the step is left out locally, so it must have had no effect
+    POSITION = enum.auto()  # the position on the mount is set to the local one
+    NO_UMASK = enum.auto()  # both calls are made with the umask 0
+    NOT_CONCURRENTLY = enum.auto()  # mounts that append at the same time, without a lock, do not use this call
+
+
+class Difference(NamedTuple):
+    what: str
+    source: str
+    applies: Callable[[Situation], object]
+    remedy: Remedy
+    error: str = ""
+
+
+DIFFERENCES: Final = (
+    Difference(
+        "RWF_NOWAIT and RWF_DONTCACHE are refused",
+        "kiocb_set_rw_flags (include/linux/fs.h): FUSE files have neither FMODE_NOWAIT nor FOP_DONTCACHE",
+        lambda now: now.has("RWF_NOWAIT", "RWF_DONTCACHE"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "fallocate cannot collapse or insert a range",
+        "fuse_file_fallocate (fs/fuse/file.c) refuses these modes",
+        lambda now: now.has("FALLOC_FL_COLLAPSE_RANGE", "FALLOC_FL_INSERT_RANGE"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "with O_DIRECT, io_uring does not advance the file position; nor does it on ext4, unless the file grows",
+        "kiocb_done (io_uring/rw.c) stores the position only for requests that were not queued",
+        lambda now: now.via == "io_uring" and "offset" not in now.arguments and now.status_flags & os.O_DIRECT,
+        Remedy.POSITION,
+    ),
+    Difference(
+        "nor does it on a descriptor that was opened with O_WRONLY and O_DIRECT, after F_SETFL has cleared O_DIRECT",
+        "fuse_direct_write_iter (fs/fuse/file.c) leaves the position to fuse_direct_IO, which does not store it",
+        lambda now: now.via == "io_uring" and now.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT,
+        Remedy.POSITION,
+    ),
+    Difference(
+        "without a lock, RWF_APPEND on a descriptor without O_APPEND can overwrite what another mount appends",
+        "fuse_write_flags (fs/fuse/file.c) does not pass IOCB_APPEND on, so the mount sees a pwrite",
+        lambda now: now.has("RWF_APPEND") and not now.status_flags & os.O_APPEND,
+        Remedy.NOT_CONCURRENTLY,
+    ),
+    # The library pyfuse3 forces the rest.
+    Difference(
+        "with pyfuse3, fallocate and O_TMPFILE are refused",
+        "pyfuse3 has no handlers for them, so fuse_file_fallocate and fuse_tmpfile (fs/fuse) get ENOSYS",
+        lambda now: now.driver == "pyfuse3" and (now.call == "fallocate" or now.has("O_TMPFILE")),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "with pyfuse3, the umask applies even below a default ACL",
+        "pyfuse3 does not ask for FUSE_DONT_MASK, so fuse_create_open (fs/fuse/dir.c) applies it",
+        lambda now: now.driver == "pyfuse3" and now.has("O_CREAT"),
+        Remedy.NO_UMASK,
+    ),
+    Difference(
+        "with pyfuse3 and without a lock, an O_APPEND that F_SETFL has set can overwrite what another mount appends",
+        "pyfuse3 does not pass the flags of a WRITE on",
+        lambda now: now.driver == "pyfuse3" and now.status_flags & ~now.open_flags & os.O_APPEND,
+        Remedy.NOT_CONCURRENTLY,
+    ),
+)
+
+
+def needs(remedy: Remedy, situation: Situation, error: object = "") -> bool:
+    """Return whether a difference with this remedy applies."""
+    return any(each.remedy is remedy and each.error == error and each.applies(situation) for each in DIFFERENCES)
