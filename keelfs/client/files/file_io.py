@@ -257,6 +257,7 @@ class FileIo:
                 times.note_implied_read(ino)
             else:
                 file.atime_due = True
+        file.may_be_mapped |= flags & os.O_ACCMODE == os.O_RDWR
         file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
         return Opened(self._handles.open_file(file, flags), keeps_pages, bool(flags & DIRECT_IO))
 
@@ -453,7 +454,7 @@ class FileIo:
             handle.file.queued_writes += 1
             try:
                 async with handle.file.exclusive:
-                    count, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
+                    count, append, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
             finally:
                 handle.file.queued_writes -= 1
         finally:
@@ -461,14 +462,14 @@ class FileIo:
                 self._drop_refused_pages(ino, offset + count, len(data) - count, flags)
         if waiting is not None:
             await waiting
-        return await self._finish_write(handle, offset, count, flags)
+        return await self._finish_write(handle, offset, count, flags, append=append)
 
     async def _accept(
         self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
-    ) -> tuple[int, Awaitable[None] | None]:
-        """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for.
+    ) -> tuple[int, bool, Awaitable[None] | None]:
+        """Buffer as much of the data as may be written. The caller holds `file.exclusive`.
 
-        The caller holds `file.exclusive`.
+        Returns that length, whether it was appended, and what the writer has to wait for.
         """
         file, count = handle.file, len(data)
         if file.stale:
@@ -489,22 +490,24 @@ class FileIo:
             place = file.data.append_at if append else offset
             count = await self._reservation.reserve_for(file, place, count, may_be_short=may_be_short)
         self._handles.require_unfenced(fh)  # the session may have ended while the write waited
-        return count, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
+        return count, append, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
 
     async def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> int:
         """Complete a write whose data the previous worker had already accepted before a takeover."""
         handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
         if flags & os.O_APPEND:
             self._drop_appended(handle.file, offset, count, flags)
-        return await self._finish_write(handle, offset, count, flags)
+        # A direct write with RWF_NOAPPEND may get no fsync, so it must not pass for an append.
+        append = flags & (os.O_APPEND | os.O_DIRECT) == os.O_APPEND and self._cache.kernel_file(handle.file) is not None
+        return await self._finish_write(handle, offset, count, flags, append=append)
 
-    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int) -> int:
+    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int, *, append: bool) -> int:
         """Store a synchronous write, and return its length."""
         file, ino = handle.file, handle.file.ino
         is_sync = (flags | handle.flags) & os.O_DSYNC or self.sync
-        # After its last part, the kernel sends an fsync for a synchronous append through the page cache. Storing each part
+        # The kernel sends an fsync after the last part of a synchronous append, except with FOPEN_DIRECT_IO. Storing each part
         # would let other mounts append between them.
-        gets_fsync = file.in_kernel is not None and flags & (os.O_APPEND | os.O_DSYNC | os.O_DIRECT) == os.O_APPEND | os.O_DSYNC
+        gets_fsync = append and flags & os.O_DSYNC and not handle.flags & DIRECT_IO and file.in_kernel is not None
         if is_sync and not (gets_fsync and may_continue(offset, count, flags)):
             file.end_call()
             await file.flush(handle)
@@ -674,16 +677,24 @@ class FileIo:
 
     # seeking
 
-    def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
-        file = self._files.get(ino)
-        if file is None or file.stale:
-            return self._lseek(ino, fh, offset, whence)
-        return file.data.seek(offset, whence)
-
-    async def _lseek(self, ino: int, fh: int, offset: int, whence: int) -> int:
+    async def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int:
+        """Find the next data or hole. Raises ENXIO if there is none."""
         file = await self._table.current(ino, fh)
-        position = file.data.seek(offset, whence)
-        return position if isinstance(position, int) else await position
+        kernel = self._cache.kernel
+        if kernel is not None and file.may_be_mapped and await _finds_hole(file, offset, whence):
+            # A mapping may have filled the hole, and the kernel does not write its pages back before this request. A drop does.
+            kernel.invalidate_inode(ino, data=True)
+            await result_of(kernel.cleared([ino]))
+        return await result_of(file.data.seek(offset, whence))
+
+
+async def _finds_hole(file: OpenFile, offset: int, whence: int) -> bool:
+    """Return whether the result of a seek depends on a hole within the file."""
+    if offset >= file.size:
+        return False
+    if whence == os.SEEK_DATA:
+        return await result_of(file.data.seek(offset, os.SEEK_HOLE)) == offset
+    return await result_of(file.data.seek(offset, whence)) < file.size
 
 
 def _needs_kernels_open(attr: Attr, flags: int, caller: Caller) -> bool:
@@ -710,7 +721,7 @@ def _refusal_of_append(file: OpenFile, offset: int, length: int, flags: int) -> 
         return None
     if in_kernel.is_too_large and offset > file.data.size:
         return FsError(errno.ESTALE, "another mount has shortened the file, so the position would be wrong; call fstat first")
-    if flags & WRITE_MAY_BE_MAPPED and in_kernel.may_be_mapped(offset, length):
+    if flags & WRITE_MAY_BE_MAPPED and in_kernel.may_be_mapped(offset, length, file.data.size):
         return FsError(errno.ESTALE, "this driver cannot tell the append from the page of a mapping; open the file again")
     return None
 

@@ -157,6 +157,7 @@ class FileTable:
         for fh in handles:
             file.opens += 1
             file.is_read |= flags_of(fh) & os.O_ACCMODE != os.O_WRONLY
+            file.may_be_mapped |= flags_of(fh) & os.O_ACCMODE == os.O_RDWR
             self._handles.files[fh] = Handle(file, flags_of(fh))
         return file
 

@@ -49,9 +49,9 @@ class KernelFile:
             return offset >= self.floor
         return offset not in self.gap and (self.ceiling is None or offset <= self.ceiling)
 
-    def may_be_mapped(self, offset: int, length: int) -> bool:
+    def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
-        is_inside = self.ceiling is not None and offset + length <= self.ceiling
+        is_inside = self.ceiling is not None and offset + length <= min(self.ceiling, size)
         return is_inside and not offset % PAGE_BYTES and offset != self.appended_end
 
     def note_size(self, size: int) -> None:

@@ -92,6 +92,17 @@ def test_a_mapping_of_an_appending_descriptor_changes_the_file_in_place(paths: t
     assert paths[1].read_bytes() == b"HEADER".ljust(2 * PAGE, b".")
 
 
+def test_a_search_for_holes_finds_what_a_mapping_has_stored(paths: tuple[Path, Path], opened: Opener) -> None:
+    """cp and tar skip the holes that they find."""
+    fd = opened(paths[0], os.O_RDWR)
+    os.ftruncate(fd, 100 * PAGE)
+    with mmap.mmap(fd, 0) as pages:
+        pages[50 * PAGE] = 1
+        assert os.lseek(fd, 0, os.SEEK_DATA) <= 50 * PAGE
+        pages[60 * PAGE] = 1
+        assert os.lseek(fd, 60 * PAGE, os.SEEK_HOLE) > 60 * PAGE
+
+
 @pytest.mark.parametrize(("offset", "contents"), [(0, b"Xbc!"), (5, b"abc\0\0X!")])
 def test_rwf_noappend_writes_at_its_offset(paths: tuple[Path, Path], opened: Opener, offset: int, contents: bytes) -> None:
     paths[1].write_bytes(b"abc")
