@@ -445,6 +445,27 @@ def appends(place: Place) -> Check:
     return check
 
 
+def write_modes(place: Place) -> Check:
+    """Both mounts set O_APPEND after the open, and know their positions under a lock. Without it, they overwrite again."""
+    fds = [place.open(top / "file", os.O_RDWR) for top in (place.here, place.there)]
+    record = b"r" * 5000
+
+    def check(place: Place) -> None:
+        for fd in fds:
+            fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+            fcntl.lockf(fd, fcntl.LOCK_EX, 1, 1 << 40)  # a byte that no other feature locks
+            os.write(fd, record)
+            place.changed(len(place.contents), record)
+            assert os.lseek(fd, 0, os.SEEK_CUR) == len(place.contents)
+            fcntl.fcntl(fd, fcntl.F_SETFL, 0)
+            os.pwritev(fd, [b"mode"], len(place.contents) - 10, os.RWF_DSYNC)
+            place.changed(len(place.contents) - 10, b"mode")
+            fcntl.lockf(fd, fcntl.LOCK_UN, 1, 1 << 40)
+
+    check(place)
+    return check
+
+
 def appended_size(place: Place) -> Check:
     """While the first mount stores an append to `file`, and the second one appends too, each append counts once in the size."""
     fd = place.open(place.file, os.O_WRONLY | os.O_APPEND)
@@ -899,6 +920,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     holes,
     appends,
     appended_size,
+    write_modes,
     unnamed_file,
     removed_while_open,
     special_renames,

@@ -239,10 +239,10 @@ def test_a_reader_does_not_see_an_append_where_it_will_not_be_stored(paths: tupl
     ("flags", "inode_flags", "size"),
     [
         (os.O_RDWR | os.O_DSYNC, 0, 3000),
-        pytest.param(os.O_WRONLY | os.O_DSYNC, 0, MIB, marks=pytest.mark.full),
+        pytest.param(os.O_WRONLY | os.O_DSYNC, 0, 4 * MIB, marks=pytest.mark.full),
         pytest.param(os.O_RDWR, SYNC, 3000, marks=pytest.mark.full),
     ],
-    ids=["O_DSYNC", "1 MiB", "chattr +S"],
+    ids=["O_DSYNC", "4 MiB", "chattr +S"],
 )
 def test_synchronous_appends_of_two_mounts_stay_whole(
     paths: tuple[Path, Path], opened: Opener, flags: int, inode_flags: int, size: int

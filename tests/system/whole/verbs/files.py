@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import shutil
 from collections.abc import Iterator
@@ -102,6 +103,20 @@ def overwrite(step: Step) -> None:
 @verb(Kind.FILES, weight=15)
 def append(step: Step) -> None:
     step.call(write, step.file(), step.data(), 0, os.O_APPEND)
+
+
+@verb(Kind.FILES, weight=8)
+def write_after_setfl(step: Step) -> None:
+    """Set or clear O_APPEND after the open, and write at the file position."""
+
+    def call(path: Path, flags: int, data: bytes, offset: int) -> int:
+        with opened(path, os.O_RDWR | flags) as fd:
+            fcntl.fcntl(fd, fcntl.F_SETFL, flags ^ os.O_APPEND)
+            os.lseek(fd, offset, os.SEEK_SET)
+            os.write(fd, data)
+            return os.lseek(fd, 0, os.SEEK_CUR)
+
+    step.call(call, file := step.file(), step.pick([0, os.O_APPEND]), step.data(), _offset(step, file))
 
 
 @verb(Kind.FILES, weight=10)
