@@ -3372,12 +3372,15 @@ class ReadCatalogReply(_message.Message):
     WHOLE_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
     leadership: _builtins.int
     """Identifies the first group's current leadership."""
     changes: _builtins.int
     """The number of changes to the catalog during that leadership."""
     whole: _builtins.bool
     """Whether this is the whole catalog, so that all other keys were deleted."""
+    format: _builtins.int
+    """The format of the first group's state."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The state's keys that have changed."""
@@ -3404,10 +3407,11 @@ class ReadCatalogReply(_message.Message):
         whole: _builtins.bool = ...,
         counters: _abc.Iterable[_builtins.int] | None = ...,
         groups: _abc.Iterable[Global___RaftGroup] | None = ...,
+        format: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "counters", b"counters", "groups", b"groups", "keys", b"keys", "leadership", b"leadership", "values", b"values", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "counters", b"counters", "format", b"format", "groups", b"groups", "keys", b"keys", "leadership", b"leadership", "values", b"values", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSe
 from keelfs.core.result import Result
 
 VERSION: Final = 1
-#: The format of the records that leases carry, and the initial format of a state (keys.FORMAT, cluster/formats.py).
+#: The initial format of a state (keys.FORMAT, cluster/formats.py).
 FORMAT_VERSION: Final = 9
 MARK: Final = b"\x01"
 

@@ -65,6 +65,9 @@ DIRECTORY_SIZE: Final = 4096
 
 #: The cookie of a directory's first entry: 1 and 2 are left for "." and "..", which the client lists itself.
 FIRST_COOKIE: Final = 3
+#: A directory skips this many cookies when a symbolic link takes over the cookie of a name that it replaces. A policy that
+#: looks for new links can thus tell that it must check the old cookies too (ops/expire.py).
+RELINK_COOKIES: Final = 4096
 
 #: The type of an entry that names a directory.
 DIRECTORY_TYPE: Final = stat.S_IFDIR >> 12

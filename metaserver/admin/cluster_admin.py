@@ -17,13 +17,14 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core import keys
+from keelfs.core import keys, reads
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import formats
 from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.replica.replication import own_addresses
@@ -181,7 +182,11 @@ class ClusterAdmin(AdminPortService):
                 )
                 raise AdminError(errno.EBUSY, "mixed-versions", text)
         if before < newest:
-            result = await leader_state.writes.call(ops.RaiseFormat(newest), by=call.identity)
+            async with contextlib.AsyncExitStack() as stack:
+                if isinstance(leader_state, LeaderState):  # a leaseholder would go on applying the rules of the old format
+                    volumes = [volume.id for volume in reads.volumes(self._txn)]
+                    await stack.enter_async_context(leader_state.leasing.suspended(*volumes))
+                result = await leader_state.writes.call(ops.RaiseFormat(newest), by=call.identity)
             if result.errno:
                 raise AdminError(result.errno, "refused", result.detail)
             _log.info("the format of the state was raised", before=before, format=newest)

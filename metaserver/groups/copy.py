@@ -103,10 +103,10 @@ class CatalogCopy(Catalog):
     async def _apply_reply(self, reply: admin_pb2.ReadCatalogReply) -> None:
         txn = self._txn
         self.calls.learn(reply.groups)
-        # Start a new group at the oldest format. Otherwise creating its first volume would raise the format, and so finalize an
-        # upgrade.
+        # Start a new group at the first group's format. Otherwise creating its first volume would raise the format, and so
+        # finalize an upgrade.
         if txn.get(keys.FORMAT) is None:
-            await self._log_ops([ops.RaiseFormat(formats.OLDEST)])
+            await self._log_ops([ops.RaiseFormat(max(reply.format, formats.OLDEST))])
         new_values = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         new_values.update(zip(reply.keys, reply.values, strict=False))
         now_s = int(self._resources.policy.clock())

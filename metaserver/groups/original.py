@@ -19,7 +19,7 @@ from keelfs.base.events import Notifier
 from keelfs.core import entry as ops
 from keelfs.core import keys, volumes
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import catalog
+from keelfs.core.cluster import catalog, formats
 from keelfs.core.cluster.catalog import FIRST, Group
 from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import require_success
@@ -136,6 +136,7 @@ class Original(Catalog):
             values=records.values(),
             counters=volumes.counters(txn),
             groups=listed(self._resources),
+            format=formats.of_state(txn),
         )
 
     def describe(self, group: admin_pb2.RaftGroup) -> None:

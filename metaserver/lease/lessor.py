@@ -20,8 +20,9 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, footprint, keys, reads
 from keelfs.core import entry as ops
+from keelfs.core import footprint, keys, reads
+from keelfs.core.cluster import formats
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import IMMUTABLE
@@ -60,7 +61,7 @@ _Collected = tuple[meta_pb2.Lease, list[Inode]]
 
 
 def _with_records(records_by_key: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
-    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=records_by_key, values=records_by_key.values(), partial=is_partial)
+    return meta_pb2.Lease(keys=records_by_key, values=records_by_key.values(), partial=is_partial)
 
 
 def _grant_allows(stream: Stream, inode: Inode) -> bool:
@@ -244,6 +245,7 @@ class Lessor:
         else:
             message.limit = keys.OWNER if message.limits_owners else b""
         message.in_trash = lease.in_trash
+        message.format = min(formats.of_state(self.txn), formats.LEASED)
         response.lease.CopyFrom(message)
         stream.account(message.ByteSize())
 

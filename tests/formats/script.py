@@ -115,6 +115,8 @@ def _names(log: Recorder, mount: Session) -> None:
     mount.send(rename={"parent": top, "name": b"device", "parent2": below, "name2": b"replaced"})
     mount.send(rename={"parent": top, "name": b"below", "parent2": mount.root, "name2": b"moved"})
     mount.send(rename={"parent": top, "name": b"link", "parent2": top, "name2": b"symlink", "flags": ops.RENAME_EXCHANGE})
+    mount.send(symlink={"parent": top, "name": b"relinked", "target": b"../other"})
+    mount.send(rename={"parent": top, "name": b"relinked", "parent2": top, "name2": b"link", "flags": ops.RENAME_WHITEOUT})
     log.serve(ops.SetJunction(top, b"junction", "elsewhere"))
 
 

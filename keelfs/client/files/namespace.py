@@ -305,7 +305,7 @@ class Namespace:
             return
         self._dirs.remove(parent2, name2)
         item = self._dirs.remove(parent, name)
-        # Within a directory an entry keeps its cookie.
+        # The answer has no cookie if the entry has kept its own.
         cookie = response.cookie or (item.cookie if item is not None and parent == parent2 else 0)
         self._dirs.set(parent2, DirItem(name2, moved.ino, type_of(moved), cookie, moved))
         if response.other_attr:

@@ -227,6 +227,7 @@ class LocalState:
         self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _without_ancestors)
         self._begin_run()  # the settings may have changed
+        self.store.put(keys.FORMAT, codec.encode_counter(lease.format))
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
         # Forget for which owners headroom was reserved. The service releases that headroom when it removes this mount's last
         # leased directory, and the new lease can arrive before the answer to that removal.

@@ -20,7 +20,11 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The oldest supported format, and the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
-NEWEST: Final = 9
+NEWEST: Final = 10
+#: From this format on, a name keeps its cookie when a rename gives it another inode.
+STABLE_COOKIES: Final = 10
+#: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
+LEASED: Final = STABLE_COOKIES
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

@@ -23,6 +23,7 @@ from dataclasses import replace
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
 from keelfs.core.context import load, load_known
 from keelfs.core.entry import ROOT, Expire, Result
 from keelfs.core.errors import FsError
@@ -35,13 +36,13 @@ from keelfs.core.lifecycle.selection import FileMatcher
 from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
-from keelfs.core.model import SYMLINK_TYPE, Inode
+from keelfs.core.model import RELINK_COOKIES, SYMLINK_TYPE, Inode
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.tree import directory, trash
 from keelfs.core.tree.open_run import OpenRun, RunOfOne
 from keelfs.core.txn import ReadTxn
 
-#: A unit waits for the next pass if more than this many entries were added beside it since the leader evaluated it.
+#: A unit waits for the next pass if more than this many entries beside it must be checked for new symbolic links.
 _ARRIVALS_MAX: Final = 1024
 
 
@@ -160,7 +161,10 @@ def _require_superseded(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Seque
         raise _stale_error()
     for step, next_cookie in zip(path_to(top)[-2:], op.next_cookies, strict=False):
         parent = step.directory.inode.ino
-        for count, (_, listing) in enumerate(txn.scan(keys.listings(parent), keys.listing(parent, max(next_cookie - 1, 0)))):
+        after = max(next_cookie - 1, 0)
+        if step.directory.inode.next_cookie >= next_cookie + RELINK_COOKIES and formats.of_state(txn) >= formats.STABLE_COOKIES:
+            after = 0  # a new link may have the cookie of a name that it has replaced
+        for count, (_, listing) in enumerate(txn.scan(keys.listings(parent), keys.listing(parent, after))):
             ino, kind, _ = codec.decode_listing(listing)
             if count == _ARRIVALS_MAX or (kind == SYMLINK_TYPE and top.name in units.names_in_link(txn, ino)):
                 raise _stale_error()

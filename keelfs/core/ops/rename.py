@@ -1,13 +1,14 @@
 """rename: plain, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT. Result: inode (moved), parent, parent2 (if another
-directory), other, first (the new cookie, if the entry comes from another directory).
+directory), other, first (the cookie of the new name, unless the entry has kept its own).
 
 Errors have the order of renameat2(2) in Linux: EINVAL for flags, both directories, EXDEV, EBUSY for "." and "..", ENOENT for
 the source, EEXIST or ENOENT by the flags, EINVAL for a move into its own subtree, ENOTEMPTY onto an ancestor. If both names are
 the same file, nothing happens. Then come permissions, types, EMLINK and ENOTEMPTY, and last EDQUOT if a directory has no room
 for what is moved to it and ENAMETOOLONG if a tree would be too deep.
 
-An entry that stays in its directory keeps its cookie, so a listing in progress sees it once. An entry from another directory
-gets a new cookie. An exchange leaves the cookies with the names.
+A name that exists before and after the rename keeps its cookie, so a listing in progress sees it exactly once. Before
+formats.STABLE_COOKIES, that holds only for an exchange. A free name gets a new cookie, unless it can take over that of the old
+name in the same directory.
 
 A whiteout is a character device 0:0 under the old name. overlayfs requests one if the name would otherwise show an entry of a
 lower layer. It is a new inode, so inode limits may refuse it.
@@ -18,6 +19,7 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
 from keelfs.core.errors import FsError
@@ -25,7 +27,7 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import WRITE, require
 from keelfs.core.inode.protection import Loss, Losses
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, RENAME_RESTORE, Dentry, Inode
+from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, RELINK_COOKIES, RENAME_RESTORE, Dentry, Inode
 from keelfs.core.naming import MAKE, RENAME, refuse_dots, require_name
 from keelfs.core.tree import barriers, directory, trash
 from keelfs.core.tree.inode_creation import Template
@@ -187,22 +189,34 @@ def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -
     txn = run.txn
     source, target, entry, inode, victim_entry, victim = move
     directory.delete_entry(txn, op.parent, op.name, entry.cookie)
+    is_stable = formats.of_state(txn) >= formats.STABLE_COOKIES
+    cookie = entry.cookie
     if whiteout is not None:
-        run.make(source, whiteout, op.name)
+        made = run.make(source, whiteout, op.name)
+        if is_stable and made.inode is not None:
+            directory.delete_entry(txn, op.parent, op.name, made.first)
+            directory.put_entry(txn, op.parent, op.name, made.inode.ino, made.inode.mode >> 12, entry.cookie)
+            cookie = made.first
     arrivals: Arrivals = ()
     if victim is not None and victim_entry is not None:
         directory.delete_entry(txn, op.parent2, op.name2, victim_entry.cookie)
         victim, arrivals = trash.lose_name(run, victim, target, op.name2)
         run.store(victim)
-    cookie = entry.cookie if source is target else target.inode.next_cookie
+    next_cookie = target.inode.next_cookie
+    if source is not target:
+        cookie, next_cookie = next_cookie, next_cookie + 1
+    if is_stable and victim_entry is not None:
+        cookie = victim_entry.cookie
+        next_cookie += RELINK_COOKIES if inode.is_symlink else 0
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
     inode = directory.move_name(txn, run.ctx, inode, op.parent, op.parent2)
     run.store(inode)
     subdir_delta = -1 if victim is not None and victim.is_dir else 0
     if source is target:
-        return Result(0, "", inode, run.touch(source, subdir_delta), None, victim, arrivals=arrivals)
+        first = 0 if cookie == entry.cookie else cookie
+        return Result(0, "", inode, run.touch(source, subdir_delta, next_cookie), None, victim, first=first, arrivals=arrivals)
     moved_subdirs = 1 if inode.is_dir else 0
-    parents = run.touch(source, -moved_subdirs), run.touch(target, moved_subdirs + subdir_delta, cookie + 1)
+    parents = run.touch(source, -moved_subdirs), run.touch(target, moved_subdirs + subdir_delta, next_cookie)
     return Result(0, "", inode, *parents, victim, first=cookie, arrivals=arrivals)
 
 

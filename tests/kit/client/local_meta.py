@@ -31,6 +31,7 @@ from keelfs.client.session.server_time import ServerTime
 from keelfs.client.session.session import FrameLimits, Session
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
+from keelfs.core.cluster import formats
 from keelfs.core.model import Inode
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Policy
@@ -126,7 +127,8 @@ class LocalMeta:
         state.observers = self.leader.observers
         self.store.on_written = self.leader.pages.written
         self.writes: _Writes = self.leader.writes
-        self.volume = self.writes.apply(ops.Item(0, 0, 0, ops.CreateVolume("vol", settings_json, 0, 0, 0o755)))[0].first
+        setup = ops.CreateVolume("vol", settings_json, 0, 0, 0o755), ops.RaiseFormat(formats.NEWEST)
+        self.volume = self.writes.apply(*[ops.Item(0, 0, 0, op) for op in setup])[0].first
         self.root = ROOT
         self.connected = True
         self.events = SessionEvents()

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from sortedcontainers import SortedDict
 
 from keelfs.core import machine, reads
-from keelfs.core.entry import CreateVolume, Entry, Item, Op, OpenSession, Result
+from keelfs.core.cluster import formats
+from keelfs.core.entry import CreateVolume, Entry, Item, Op, OpenSession, RaiseFormat, Result
 from keelfs.core.model import Ino, Inode
 
 SECOND = 1_000_000_000
@@ -70,12 +71,13 @@ class StrictTxn(DictTxn):
 class World:
     """A state with one volume and one session; each op is an entry of its own, one second after the last."""
 
-    def __init__(self, settings_json: str = "{}", txn: DictTxn | None = None) -> None:
+    def __init__(self, settings_json: str = "{}", txn: DictTxn | None = None, state_format: int = formats.NEWEST) -> None:
         self.txn = StrictTxn() if txn is None else txn
         self.index = 0
         self.waited_ns = 0
         self.log: list[Entry] = []
-        result = self.serve(CreateVolume("vol", settings_json, 0, 0, 0o777))
+        setup = CreateVolume("vol", settings_json, 0, 0, 0o777), RaiseFormat(state_format)
+        result, _ = self.apply(*[Item(0, 0, 0, op) for op in setup])
         assert result.inode is not None
         self.volume = result.first
         self.root: Ino = result.inode.ino

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from keelfs.metaserver.changelog import block
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.server import run_server
-from keelfs.protos import admin_pb2, raft_pb2
+from keelfs.protos import admin_pb2, raft_pb2, recalls
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
@@ -104,11 +105,25 @@ async def test_a_state_of_an_older_format_is_refused(tmp_path: Path, monkeypatch
 async def test_a_cluster_with_the_newest_format_grants_leases_that_old_mounts_accept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(formats, "NEWEST", NEW)
+    monkeypatch.setattr(formats, "NEWEST", formats.NEWEST + 1)
     async with serving(tmp_path) as harness:
         peer = await harness.peer(leases=True, acknowledges=True)
         assert formats.of_state(harness.server.store) == formats.NEWEST
-        assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease.format == OLD
+        assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease.format == formats.LEASED
+
+
+async def test_finalize_recalls_the_leases_of_the_old_format(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "NEWEST", OLD)
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer(leases=True, acknowledges=True)
+        lease = (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease
+        assert lease.format == OLD
+        monkeypatch.setattr(formats, "NEWEST", NEW)
+        finalizing = asyncio.ensure_future(finalize(harness))
+        await peer.until(lambda: any(note.HasField("recall") for note in peer.notes))
+        assert formats.of_state(harness.server.store) == OLD
+        await peer.send(recalls.reply([recalls.EVERYTHING]))
+        assert await finalizing == f"{OLD} to {NEW}"
 
 
 @pytest.mark.parametrize(

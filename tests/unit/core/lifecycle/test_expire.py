@@ -144,6 +144,21 @@ def test_a_checkpoint_expires_only_while_it_is_superseded(world: Scratch, policy
         assert world.errnos(*world.proposals()) == [0]
 
 
+@pytest.mark.parametrize(("target", "refusal"), [(b"c1", errno.ESTALE), (b"c2", 0)])
+@pytest.mark.parametrize("temporary", ["s/new", "home/new"])
+def test_a_checkpoint_stays_if_a_link_to_it_replaces_another_after_the_policy_walk(
+    world: Scratch, temporary: str, target: bytes, refusal: int
+) -> None:
+    world.errnos(*world.proposals())
+    world.make(*CHECKPOINTS)
+    world.inode_of(e.SymLink(*world.place("s/best"), b"c2", ROOT))
+    world.set("s", KEEP)
+    world.wait(31)
+    proposals = world.proposals()
+    world.inode_of(e.SymLink(*world.place(temporary), target, ROOT))
+    assert world.errnos(moving(temporary, "s/best")(world), *proposals) == [0, refusal]
+
+
 OBSTACLES: dict[str, tuple[Callable[[Scratch], e.Op], int]] = {
     "immutable": (lambda w: e.SetFlags(w.resolve("s/c1/sub/g"), IMMUTABLE, ROOT), errno.EPERM),
     "junction": (lambda w: e.SetJunction(*w.place("s/c1/sub/j"), "other"), errno.EPERM),
