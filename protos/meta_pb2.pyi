@@ -1434,7 +1434,7 @@ Global___ReadLink: _TypeAlias = ReadLink  # noqa: Y015
 
 @_typing.final
 class ReadDir(_message.Message):
-    """Lists one page of a directory. Returns `entries`, `eof` and the directory's `attr`."""
+    """Lists one page of a directory. Returns `entries`, `eof`, and the directory's `attr` and `next_cookie`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -4421,6 +4421,7 @@ class Response(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    NEXT_COOKIE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The ID of the request."""
     errno: _builtins.int
@@ -4493,6 +4494,8 @@ class Response(_message.Message):
     """The number of the snapshot."""
     applied: _builtins.bool
     """The change GetAttr.unanswered_seq has succeeded in the state from which `attr` was read."""
+    next_cookie: _builtins.int
+    """The cookie of the directory's next new entry. A listing ends before the value on its first page."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
         """A page of a directory."""
@@ -4612,10 +4615,11 @@ class Response(_message.Message):
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         changed: _abc.Iterable[_builtins.int] | None = ...,
         applied: _builtins.bool = ...,
+        next_cookie: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4640,7 +4644,7 @@ class Lease(_message.Message):
     ino: _builtins.int
     """The directory."""
     format: _builtins.int
-    """The format of the records (docs/internals/keyspace.md). A client that does not support it returns the lease."""
+    """The format of the records, and of the rules that the client must apply. A client that does not support it returns the lease."""
     limit: _builtins.bytes
     """Identifies the innermost quota that applies. It is empty if none does."""
     limits_owners: _builtins.bool
@@ -4740,7 +4744,9 @@ class DirEntry(_message.Message):
     name: _builtins.bytes
     """The name."""
     cookie: _builtins.int
-    """Its position. An entry keeps its cookie while it is in the directory, even if renamed. Cookies are never reused."""
+    """Its position. A name keeps its cookie for as long as it exists, and passes it on when it is renamed to a free name in
+    the same directory. Cookies are never reused.
+    """
     ino: _builtins.int
     """The inode."""
     type: _builtins.int

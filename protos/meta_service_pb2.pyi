@@ -652,7 +652,7 @@ class ReadDirRequest(_message.Message):
     page_size: _builtins.int
     """The most entries to return. The default and the maximum are 1,024."""
     page_token: _builtins.str
-    """The `next_page_token` of the previous page; empty for the first page. It is valid at every node."""
+    """The `next_page_token` of the previous page; empty for the first page. It is valid at every node, and does not expire."""
     with_attributes: _builtins.bool
     """Also return each entry's attributes. This needs search permission on the directory."""
     @_builtins.property
@@ -691,7 +691,7 @@ class ReadDirResponse(_message.Message):
     """Continues the listing; empty after the last page."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirectoryEntry]:
-        """The entries, not sorted by name. Any page may have fewer than `page_size`."""
+        """The entries, not sorted by name. Any page may have fewer than `page_size`, and the last may have none."""
 
     def __init__(
         self,

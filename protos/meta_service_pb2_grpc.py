@@ -134,8 +134,9 @@ class MetaServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadDir(self, request, context):
-        """ReadDir returns one page of a directory, without "." and "..". An entry that exists throughout a listing appears
-        exactly once; others may or may not appear.
+        """ReadDir returns one page of a directory, without "." and "..". A name that exists throughout a listing appears
+        exactly once, even if Rename replaces its file; others may or may not appear. The first page fixes where the listing
+        ends, so it ends however many entries are added meanwhile.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

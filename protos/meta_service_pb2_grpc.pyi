@@ -118,8 +118,9 @@ class MetaStub:
     chown(2), `uid` or `gid` clears the set-ID bits of anything but a directory, even those in `mode`; set them in a second call.
     """
     ReadDir: _grpc.UnaryUnaryMultiCallable[_meta_service_pb2.ReadDirRequest, _meta_service_pb2.ReadDirResponse]
-    """ReadDir returns one page of a directory, without "." and "..". An entry that exists throughout a listing appears
-    exactly once; others may or may not appear.
+    """ReadDir returns one page of a directory, without "." and "..". A name that exists throughout a listing appears
+    exactly once, even if Rename replaces its file; others may or may not appear. The first page fixes where the listing
+    ends, so it ends however many entries are added meanwhile.
     """
     Create: _grpc.UnaryUnaryMultiCallable[_meta_service_pb2.CreateRequest, _meta_service_pb2.CreateResponse]
     """Create makes an empty regular file. It fails with EEXIST if the name exists."""
@@ -164,8 +165,9 @@ class MetaAsyncStub(MetaStub):
     chown(2), `uid` or `gid` clears the set-ID bits of anything but a directory, even those in `mode`; set them in a second call.
     """
     ReadDir: _aio.UnaryUnaryMultiCallable[_meta_service_pb2.ReadDirRequest, _meta_service_pb2.ReadDirResponse]  # type: ignore[assignment]
-    """ReadDir returns one page of a directory, without "." and "..". An entry that exists throughout a listing appears
-    exactly once; others may or may not appear.
+    """ReadDir returns one page of a directory, without "." and "..". A name that exists throughout a listing appears
+    exactly once, even if Rename replaces its file; others may or may not appear. The first page fixes where the listing
+    ends, so it ends however many entries are added meanwhile.
     """
     Create: _aio.UnaryUnaryMultiCallable[_meta_service_pb2.CreateRequest, _meta_service_pb2.CreateResponse]  # type: ignore[assignment]
     """Create makes an empty regular file. It fails with EEXIST if the name exists."""
@@ -231,8 +233,9 @@ class MetaServicer(metaclass=_abc_1.ABCMeta):
         request: _meta_service_pb2.ReadDirRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_meta_service_pb2.ReadDirResponse, _abc.Awaitable[_meta_service_pb2.ReadDirResponse]]:
-        """ReadDir returns one page of a directory, without "." and "..". An entry that exists throughout a listing appears
-        exactly once; others may or may not appear.
+        """ReadDir returns one page of a directory, without "." and "..". A name that exists throughout a listing appears
+        exactly once, even if Rename replaces its file; others may or may not appear. The first page fixes where the listing
+        ends, so it ends however many entries are added meanwhile.
         """
 
     @_abc_1.abstractmethod

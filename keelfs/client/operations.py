@@ -295,7 +295,7 @@ class LockOperations(Protocol):
 
 
 class ListingOperations(Protocol):
-    """Implemented in files/listings.py. A listing starts after `cookie`; "." and ".." are entries with the cookies 1 and 2."""
+    """Implemented in files/listings.py. A listing begins with "." and "..", and its end is fixed when it begins."""
 
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
     def readdir(
@@ -303,7 +303,8 @@ class ListingOperations(Protocol):
     ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
         """Return some entries after `cookie`, at least one unless at the end. The driver uses as many as fit.
 
-        `flags` are the descriptor's O_* flags.
+        `cookie` is 0 to begin a listing, or that of a returned entry, from any handle. Such a cookie is an encoded
+        ListingPosition. `flags` are the descriptor's O_* flags.
         """
 
     def releasedir(self, ino: int, fh: int) -> None: ...

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, AttrFields
 from keelfs.core.snapshots.numbering import is_live, split
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -96,20 +97,19 @@ async def _stat(client: Snapshots, ino: int) -> AttrFields | None:
 
 async def _entries(client: Snapshots, path: bytes, directory: AttrFields | None) -> dict[bytes, AttrFields]:
     """The attributes of a directory's entries by name; empty for anything but a directory."""
-    entries, after = dict[bytes, AttrFields](), 0
+    entries, cursor = dict[bytes, AttrFields](), ListingCursor()
     if directory is None or not stat.S_ISDIR(directory.mode):
         return entries
     try:
         while True:
             page = await client.meta.read(
-                pb.Request(readdir=pb.ReadDir(ino=directory.ino, after=after, attrs=True, cred=client.cred))
+                pb.Request(readdir=pb.ReadDir(ino=directory.ino, after=cursor.after, attrs=True, cred=client.cred))
             )
-            for entry in page.entries:
-                after = entry.cookie
+            for entry in cursor.take(page):
                 attr = Attr(entry.attr).fields if entry.attr else await _stat(client, entry.ino)
                 if attr is not None:
                     entries[entry.name] = attr
-            if page.eof:
+            if cursor.is_done:
                 return entries
     except FsError as error:
         if error.errno == errno.ENOENT and is_live(directory.ino):

@@ -30,6 +30,7 @@ from keelfs.core.inode.inode_flags import JUNCTION, TRASH
 from keelfs.core.inode.protection import SETTINGS, Loss, Losses, Permissions
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.schedule import UNDO
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -173,12 +174,10 @@ class _Tree(NamedTuple):
         return chain
 
     async def entries(self, ino: int) -> dict[bytes, Attr]:
-        entries, after, page = dict[bytes, Attr](), 0, pb.Response()
-        while not page.eof:
-            request = pb.ReadDir(ino=ino, after=after, limit=_PAGE_ENTRIES, attrs=True, cred=self.cred)
-            page = await self.meta.read(pb.Request(readdir=request))
-            for entry in page.entries:
-                after = entry.cookie
+        entries, cursor = dict[bytes, Attr](), ListingCursor()
+        while not cursor.is_done:
+            request = pb.ReadDir(ino=ino, after=cursor.after, limit=_PAGE_ENTRIES, attrs=True, cred=self.cred)
+            for entry in cursor.take(await self.meta.read(pb.Request(readdir=request))):
                 if (attr := parse(entry.attr) if entry.attr else await self.lookup(ino, entry.name)) is not None:
                     entries[entry.name] = attr
         return entries

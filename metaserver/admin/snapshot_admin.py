@@ -52,7 +52,7 @@ def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
         response.attr = wire.encode_attr(reads.getattr(view, request.getattr.ino))
     else:
         page = reads.readdir(view, request.readdir.ino, request.readdir.after, _ENTRIES_MAX, request.readdir.attrs)
-        response.eof = page.eof
+        response.eof, response.next_cookie = page.eof, page.directory.next_cookie
         for name, cookie, dentry, inode in page.entries:
             response.entries.add(name=name, cookie=cookie, ino=dentry.ino, attr=wire.encode_attr(inode) if inode else b"")
     return response

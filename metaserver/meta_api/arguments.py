@@ -18,7 +18,8 @@ from keelfs.core import receipts
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
-from keelfs.core.model import SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
+from keelfs.core.listing_position import ListingPosition
+from keelfs.core.model import FIRST_COOKIE, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.naming import require_name
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.meta_api.replies import ACL_TAGS, NS, PERMISSION_BITS, TIMESTAMP_SECONDS
@@ -34,7 +35,7 @@ _DEFAULT_UMASK: Final = 0o022
 _NO_ID: Final = 2**32 - 1  # (uid_t) -1
 _MODE: Final = re.compile("0?[0-7]{1,4}")
 _PERMISSIONS: Final = re.compile("[-rwx]{0,8}")
-_PAGE_TOKEN: Final = re.compile("[0-9]{0,20}")
+_PAGE_TOKEN: Final = re.compile("[0-9]{1,19}")
 _CORE_TAGS: Final = {public: core for core, public in ACL_TAGS.items()}
 
 
@@ -116,10 +117,18 @@ def new_attributes(request: api.SetAttrRequest) -> pb.SetAttr:
 
 
 def page(request: api.ReadDirRequest) -> pb.ReadDir:
-    """Build the request for one page of a directory. A page token is the cookie of the previous page's last entry."""
-    if not _PAGE_TOKEN.fullmatch(request.page_token) or (cookie := int(request.page_token or 0)) >= 1 << 64:
+    """Build the request for a page of a directory, without its position."""
+    return pb.ReadDir(limit=min(request.page_size or PAGE_MAX, PAGE_MAX), attrs=request.with_attributes)
+
+
+def page_position(token: str) -> ListingPosition | None:
+    """Decode a page token. Returns None for the first page."""
+    if not token:
+        return None
+    position = ListingPosition.decode(int(token)) if _PAGE_TOKEN.fullmatch(token) else None
+    if position is None or not FIRST_COOKIE <= position.after < position.last or position.encode() != int(token):
         raise FsError(errno.EINVAL, "page_token is invalid; use the next_page_token of the previous page")
-    return pb.ReadDir(after=cookie, limit=min(request.page_size or PAGE_MAX, PAGE_MAX), attrs=request.with_attributes)
+    return position
 
 
 def symlink_target(request: api.SymlinkRequest) -> bytes:

@@ -11,6 +11,7 @@ from keelfs.client.attr import Attr
 from keelfs.core.inode import acl
 from keelfs.core.inode.permission import EXEC, READ, WRITE
 from keelfs.core.snapshots.namespace import is_live
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos import text_names
@@ -63,6 +64,11 @@ def attributes(attr: Attr) -> api.Attributes:
         device=fields.rdev,
         junction=is_junction(attr),
     )
+
+
+def page_token(cursor: ListingCursor) -> str:
+    """Return the token that continues a listing, or "" at its end."""
+    return "" if cursor.is_done or cursor.position is None else str(cursor.position.encode())
 
 
 def directory_entry(entry: pb.DirEntry) -> api.DirectoryEntry:

@@ -29,6 +29,7 @@ from keelfs.metaserver.meta_api.sessions import CallSession, CallSessions
 from keelfs.metaserver.meta_api.user import AT_JUNCTION, User
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protocol import wire
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos import meta_service_pb2_grpc, text_names
@@ -99,11 +100,11 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
 
     @_public
     async def ReadDir(self, request: api.ReadDirRequest, call: Call) -> api.ReadDirResponse:
-        read = arguments.page(request)
+        read, cursor = arguments.page(request), ListingCursor(arguments.page_position(request.page_token))
         user, directory = await self._reader(request, call)
-        page = await user.read_directory(directory, read)
-        entries = [replies.directory_entry(entry) async for entry in paced(page.entries, turns=self._walk_turns)]
-        return api.ReadDirResponse(entries=entries, next_page_token="" if page.eof else str(page.entries[-1].cookie))
+        listed = await user.read_directory(directory, read, cursor)
+        entries = [replies.directory_entry(entry) async for entry in paced(listed, turns=self._walk_turns)]
+        return api.ReadDirResponse(entries=entries, next_page_token=replies.page_token(cursor))
 
     @_public
     async def ReadLink(self, request: api.ReadLinkRequest, call: Call) -> api.ReadLinkResponse:

@@ -21,6 +21,7 @@ from keelfs.metaserver.access.guard import apply_grant
 from keelfs.metaserver.meta_api.arguments import Location
 from keelfs.metaserver.meta_api.replies import is_junction
 from keelfs.metaserver.meta_api.sessions import CallSession
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 
 #: The internal errno for a path that crosses a junction. Clients get EXDEV, but that errno has other causes too, so it could
@@ -46,15 +47,16 @@ class User:
         async with self._file(location) as ino:
             return (await self._session.ask(pb.Request(readlink=pb.ReadLink(ino=ino)))).data
 
-    async def read_directory(self, location: Location, read: pb.ReadDir) -> pb.Response:
-        """One page of a directory."""
+    async def read_directory(self, location: Location, read: pb.ReadDir, cursor: ListingCursor) -> list[pb.DirEntry]:
+        """Return the next page of a listing, and advance its cursor."""
+        read.after = cursor.after
         read.cred.CopyFrom(self._cred)
         async with self._file(location) as read.ino:
-            page = await self._session.ask(pb.Request(readdir=read))
+            entries = cursor.take(await self._session.ask(pb.Request(readdir=read)))
         if read.attrs:
             await self._require_access(read.ino, EXEC)
-            await asyncio.gather(*[self._add_attributes(entry) for entry in page.entries if not entry.attr])
-        return page
+            await asyncio.gather(*[self._add_attributes(entry) for entry in entries if not entry.attr])
+        return entries
 
     async def get_xattr(self, location: Location, name: bytes) -> bytes:
         async with self._file(location) as ino:

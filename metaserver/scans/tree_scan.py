@@ -2,6 +2,7 @@
 
 A long transaction would let the state's file grow. So the scan moves on to the newest checkpoint every few seconds, finds its
 position again, and repeats the permission checks on the way. As with find(1), it may miss an entry that is renamed meanwhile.
+It skips the entries that are added to a directory after it has entered that directory.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import errno
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, reads
@@ -22,6 +23,7 @@ from keelfs.core.inode.inode_flags import JUNCTION, TRASH
 from keelfs.core.inode.permission import EXEC, READ
 from keelfs.core.lifecycle import walk
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
+from keelfs.core.listing_position import ListingPosition
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -42,8 +44,15 @@ class FileBatch(NamedTuple):
 @dataclass(slots=True)
 class _Level:
     directory: WalkedDirectory
-    cookie: int = 0  # of the last entry that was read
+    cookie: int  # of the last entry that was read
+    last: int  # the cookie with which the listing ends
     rest: Iterator[tuple[bytes, bytes]] | None = None
+
+
+def _level(directory: WalkedDirectory, position: int = 0) -> _Level:
+    """Begin to list a directory, or continue at an encoded ListingPosition."""
+    cookie, last = ListingPosition.decode(position) if position else ListingPosition.start(directory.inode.next_cookie)
+    return _Level(directory, cookie, last)
 
 
 class TreeScan:
@@ -60,8 +69,8 @@ class TreeScan:
 
     @property
     def position(self) -> list[int]:
-        """The position after the last batch: the inode number of the top directory, and a cookie for each level."""
-        return [self._order.top, *(level.cookie for level in self._levels)]
+        """The position after the last batch: the top directory's inode number, and a ListingPosition for each level."""
+        return [self._order.top, *(ListingPosition(level.cookie, level.last).encode() for level in self._levels)]
 
     def __iter__(self) -> Iterator[FileBatch]:
         renew_s = time.monotonic() + RENEW_S
@@ -73,11 +82,10 @@ class TreeScan:
                 renew_s = time.monotonic() + RENEW_S
 
     def _next_batch(self, level: _Level) -> FileBatch:
-        ino = level.directory.inode.ino
         key = b""
         listed: list[bytes] = []
         branch = self._levels[1].directory.name if len(self._levels) > 1 else b"."
-        level.rest = level.rest or self._store.scan(keys.listings(ino), keys.listing(ino, level.cookie))
+        level.rest = level.rest or self._rest(level)
         for key, value in islice(level.rest, BATCH_FILES):
             if codec.entry_type(value) == DIRECTORY_TYPE:
                 level.cookie = keys.number_at(key, 9)
@@ -90,6 +98,15 @@ class TreeScan:
             else:
                 level.cookie = keys.number_at(key, 9)
         return FileBatch(level.directory, branch, listed)
+
+    def _rest(self, level: _Level) -> Iterator[tuple[bytes, bytes]]:
+        """Scan the remaining entries of a level's listing."""
+        directory = level.directory.inode
+        pairs = self._store.scan(keys.listings(directory.ino), keys.listing(directory.ino, level.cookie))
+        if directory.next_cookie - 1 <= level.last:
+            return pairs
+        last_key = keys.listing(directory.ino, level.last)
+        return takewhile(lambda pair: pair[0] <= last_key, pairs)
 
     def _enter(self, level: _Level, listed: bytes) -> bool:
         """Enter the subdirectory at a level's cookie. Returns False if it must be skipped."""
@@ -104,7 +121,7 @@ class TreeScan:
             return False
         if (directory := walk.enter(self._store, entry)) is None or len(self._levels) > len(ancestors.LEVELS):
             raise CorruptState(f"directory {ino} is not where its account says")
-        self._levels.append(_Level(directory))
+        self._levels.append(_level(directory))
         return True
 
     def _seek(self, position: Sequence[int]) -> None:
@@ -119,10 +136,10 @@ class TreeScan:
             self._subtree = Subtree(store, grant.decode(order.grant_json), reads.getattr(store, order.grant_top))
             if not (self._subtree.may_enter(top.ino) and self._subtree.permits(top, READ | EXEC)):
                 raise FsError(errno.EACCES, "you may no longer list the directory")
-        self._levels = [_Level(walk.top(store, top), cookie) for cookie in position[1:2]]
-        for cookie in position[2:]:
+        self._levels = [_level(walk.top(store, top), number) for number in position[1:2]]
+        for number in position[2:]:
             level = self._levels[-1]
             listed = store.get(keys.listing(level.directory.inode.ino, level.cookie))
             if listed is None or codec.entry_type(listed) != DIRECTORY_TYPE or not self._enter(level, listed):
                 return
-            self._levels[-1].cookie = cookie
+            self._levels[-1] = _level(self._levels[-1].directory, number)

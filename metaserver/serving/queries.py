@@ -258,7 +258,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta
     ino = _require_own(session, directory).ino
     interest = query.interest
     interest.saw(stream, directory)
-    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(directory))
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(directory), next_cookie=directory.next_cookie)
     key = PageKey(ino, message.after, page_limit(stream, message), message.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
     if message.HasField("from_name"):

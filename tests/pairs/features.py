@@ -31,7 +31,7 @@ from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
 from tests.kit.forks import Fork
-from tests.kit.real import bursts
+from tests.kit.real import bursts, listings
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.grpc_os import GrpcOs
@@ -536,6 +536,29 @@ def special_renames(place: Place) -> Check:
     return check
 
 
+def changing_listing(place: Place) -> Check:
+    """A listing ends and has each name once, although both mounts replace files and add others meanwhile."""
+
+    def check(place: Place) -> None:
+        names, listed = listings.fill(place.here / "listed", 8), []
+        fd = os.open(place.here / "listed", os.O_RDONLY)
+        try:
+            for top, page in zip(
+                itertools.cycle((place.here, place.there)), listings.steps(partial(listings.next_names, fd, 128))
+            ):
+                listed += page
+                listings.replace(top / "listed" / names[-1])
+                for name in page:
+                    (top / "listed" / f"{name}.gz").touch()
+                assert listed == names[: len(listed)]
+        finally:
+            os.close(fd)
+        assert listed == names
+        shutil.rmtree(place.here / "listed")
+
+    return check
+
+
 def clone(place: Place) -> Check:
     copies = (f"{place.name}.clone", "clone")
     place.stage.run("file", "clone", place.here, place.here.parent / copies[0])
@@ -924,6 +947,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     unnamed_file,
     removed_while_open,
     special_renames,
+    changing_listing,
     clone,
     shared_range,
     in_place,

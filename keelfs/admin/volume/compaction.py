@@ -38,6 +38,7 @@ from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStoreError, store_errors
 from keelfs.objects.ownership import OwnerId
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 
 _FILES_AT_ONCE: Final = 8
@@ -363,11 +364,10 @@ async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Att
     """Yield the entries of a directory. The root includes the hidden trash, whose files share packs with live files."""
     if ino == meta.root and (trash_attr := await _trash(meta)) is not None:
         yield trash.NAME, trash_attr
-    after, eof = 0, False
-    while not eof:
-        page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after, attrs=True)))
-        for entry in page.entries:
-            after = entry.cookie
+    cursor = ListingCursor()
+    while not cursor.is_done:
+        page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=cursor.after, attrs=True)))
+        for entry in cursor.take(page):
             if ino == meta.root and entry.name == trash.NAME:
                 continue  # already yielded above; a volume without a trash lists this name as an ordinary entry
             if entry.attr:
@@ -375,4 +375,3 @@ async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Att
             else:  # a mount has an exclusive lease on this directory
                 answer = await meta.read(pb.Request(getattr=pb.GetAttr(ino=entry.ino)))
                 yield entry.name, Attr(answer.attr)
-        eof = page.eof or not page.entries

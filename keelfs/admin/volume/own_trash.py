@@ -20,6 +20,7 @@ from keelfs.client.session.terms import own_cred
 from keelfs.config.target import volume_path
 from keelfs.core.model import NAME_MAX, RENAME_RESTORE
 from keelfs.core.tree import trash_names
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.mount_client import mount_for
@@ -98,12 +99,10 @@ class SessionTrash:
     def _subdirectories(self, ino: int) -> dict[int, bytes]:
         if ino not in self._names:
             names: dict[int, bytes] = {}
-            after = 0
-            page = pb.Response()
-            while not page.eof:
-                page = self._read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after)))
-                names |= {entry.ino: entry.name for entry in page.entries if entry.type == _DIR}
-                after = page.entries[-1].cookie if page.entries else after
+            cursor = ListingCursor()
+            while not cursor.is_done:
+                page = self._read(pb.Request(readdir=pb.ReadDir(ino=ino, after=cursor.after)))
+                names |= {entry.ino: entry.name for entry in cursor.take(page) if entry.type == _DIR}
             self._names[ino] = names
         return self._names[ino]
 

@@ -101,12 +101,14 @@ class DirCache:
         directory = self.at(parent)
         directory.changed(item.name)
         directory.set(item)
+        directory.note_cookies(item.cookie + 1)
         self.grown(directory, 1)
         if self._windows:
             for window in self._windows.get(parent, ()):
                 if item.cookie:
                     window.changed(item.name)
                     window.set(item)
+                    window.note_cookies(item.cookie + 1)
                 else:
                     window.doubt_name(item.name)
 

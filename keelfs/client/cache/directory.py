@@ -29,6 +29,7 @@ from keelfs.client.cache.name_filter import NameFilter
 from keelfs.client.cache.prefetch_credit import DirectoryCredit
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.client.operations import DirItem
+from keelfs.core.model import FIRST_COOKIE
 
 END: Final = 1 << 64
 _ABSENT_MAX: Final = 1024
@@ -43,6 +44,8 @@ class CachedDirectory:
     ino: int
     base: int = 0
     cursor: int = field(init=False)
+    # Above the cookies of all entries, also those beyond the cursor, if the listing has a page and is exact.
+    next_cookie: int = 0
     names: dict[bytes, DirItem] = field(default_factory=dict)
     complete: bool = False
     absent: set[bytes] = field(default_factory=set)  # names known not to exist, while the directory is not complete
@@ -238,6 +241,10 @@ class CachedDirectory:
         """The approximate number of known entries after `cookie`."""
         return len(self._cookies) - bisect_right(self._cookies, cookie)
 
+    def note_cookies(self, next_cookie: int) -> None:
+        """Record that the directory has given out the cookies below `next_cookie`."""
+        self.next_cookie = max(self.next_cookie, next_cookie)
+
     def page_done(self, last_cookie: int, eof: bool) -> None:
         """Advance the cursor to `last_cookie`, after all entries of a page were added in order with `set`."""
         if not eof:
@@ -255,6 +262,7 @@ class CachedDirectory:
         """Mark the listing of a new, empty directory as complete."""
         self.complete = True
         self.cursor = END
+        self.note_cookies(FIRST_COOKIE)
 
     def forget(self) -> None:
         """Drop all cached entries, and mark all in-flight answers as outdated."""

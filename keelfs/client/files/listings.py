@@ -15,6 +15,9 @@ each entry's cookie. If a program follows the order of the listing, the entries 
 If a directory is too large for the cache, each handle has a *window*: a private listing of a page or two (dir_cache.py). In a
 directory that many mounts change, the watch may end before each page arrives. Readers of that directory then bypass the cache.
 
+The cookies that readers get also say where their listing ends (core/listing_position.py). So two listings with different ends
+share no position, and the kernel cannot continue one of them with its copy of the other.
+
 The kernel keeps its own copy of a listing while the directory is unchanged, but only until the listed names expire. A new
 READDIRPLUS then renews many names at once, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy.
 But if the invalidation overtakes an answer, the kernel adds that answer's outdated entries to a new copy. So the next request
@@ -25,6 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
@@ -43,6 +47,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle, KernelListing, UncachedPage
 from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.client.session.slice_service import first_map
+from keelfs.core.listing_position import ListingPosition
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
@@ -57,6 +62,7 @@ _LACKING_MAX: Final = 8
 _WALK_PAGES_MAX: Final = 256
 _WALKS_MAX: Final = 4  # directories that are read ahead at a time
 _IN_KERNEL_MAX: Final = 20_000
+_DIRENT_BYTES: Final = 24  # struct fuse_dirent without its name, which is padded to a multiple of 8 bytes
 
 
 def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chunks: bool = False) -> pb.Request:
@@ -74,6 +80,15 @@ def _map_of(first_chunk: bytes | None) -> ChunkMap | None:
         return first_map(pb.Response.FromString(first_chunk))
     except DecodeError:
         return None
+
+
+def _ends_with_full_page(items: Sequence[DirItem]) -> bool:
+    """Return whether the kernel's copy of these entries would fill its last page. No entry spans two pages."""
+    used = 0
+    for item in items:
+        size = _DIRENT_BYTES + ((len(item.name) + 7) & ~7)
+        used = used + size if used + size <= mmap.PAGESIZE else size
+    return used == mmap.PAGESIZE
 
 
 class Listings:
@@ -148,17 +163,30 @@ class Listings:
         handle = self._handles.dirs.get(fh)
         if handle is None:
             handle = self._handles.dirs[fh] = DirHandle(ino)
-        if not cookie:
-            handle.uncached = None
-        if handle.fills is not None:
-            if cookie and not self._attrs.fresh(ino, handle.tick):
-                return self._drop_and_read(handle, cookie, plus)
-            if not cookie and (attr := self._attrs.get(ino)) is not None:
-                handle.fills.version = attr.version
-                handle.fills.until_s = self._clock() + self._entry_ttl_s
-        if not cookie and self._times.counts_listings and not flags & os.O_NOATIME:
-            self._times.note_if_due(ino)
-        directory = handle.window or self._dirs.at(ino)
+        position = ListingPosition.decode(cookie) if cookie else None
+        if position is None:
+            self._begin(handle, flags)
+        elif handle.fills is not None and not self._attrs.fresh(ino, handle.tick):
+            return self._drop_and_read(handle, position, plus)
+        items = self._read(handle, position, plus)
+        if isinstance(items, Awaitable):
+            return self._answer_later(handle, position, items)
+        return self._answer(handle, position, items)
+
+    def _begin(self, handle: DirHandle, flags: int) -> None:
+        """Begin a listing, after opendir(3) or rewinddir(3)."""
+        handle.uncached = None
+        if self._times.counts_listings and not flags & os.O_NOATIME:
+            self._times.note_if_due(handle.ino)
+
+    def _read(
+        self, handle: DirHandle, position: ListingPosition | None, plus: bool
+    ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        """Return some entries after a position, with their own cookies. They may go beyond the end of the listing."""
+        if position is not None and position.after >= position.last:
+            return ()
+        cookie = 0 if position is None else position.after
+        directory = handle.window or self._dirs.at(handle.ino)
         directory.used = True
         if directory.exact and directory.covers(cookie):
             items, lacking = self._serve(handle, directory, cookie, plus)
@@ -168,20 +196,63 @@ class Listings:
                 return items
         return self._read_on(handle, cookie, plus)
 
-    async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
+    def _answer(
+        self, handle: DirHandle, position: ListingPosition | None, items: Sequence[DirItem]
+    ) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
+        """Return those of `items` that belong to the reader's listing, with encoded positions as their cookies."""
+        if position is None and handle.fills is not None and (attr := self._attrs.get(handle.ino)) is not None:
+            handle.fills.version = attr.version
+            handle.fills.until_s = self._clock() + self._entry_ttl_s
+        _, last = position or ListingPosition.start(handle.next_cookie)
+        start = ListingPosition(0, last).encode()
+        listed = [DirItem(name, ino, kind, start + cookie, attr) for name, ino, kind, cookie, attr in items if cookie <= last]
+        if listed or handle.fills is None or self._may_complete(handle.ino, handle.fills):
+            return listed
+        return self._drop_and_end(handle)
+
+    async def _answer_later(
+        self, handle: DirHandle, position: ListingPosition | None, items: Awaitable[Sequence[DirItem]]
+    ) -> Sequence[DirItem]:
+        answer = self._answer(handle, position, await items)
+        return await answer if isinstance(answer, Awaitable) else answer
+
+    def _may_complete(self, ino: int, listing: KernelListing) -> bool:
+        """Return whether the kernel may use its copy of a listing that has reached its end.
+
+        A reader of an older listing looks for its position in that copy, and normally asks the mount when it does not find it.
+        But if the copy ends exactly at the end of a page, Linux tells that reader that there are no more entries
+        (fuse_readdir_cached). The size of the copy is known only if the directory is cached and unchanged.
+        """
+        attr, directory = self._attrs.get(ino), self._dirs.get(ino)
+        if attr is None or attr.version != listing.version:
+            return False
+        if directory is None or not directory.exact or directory.cursor != END:
+            return False
+        return not _ends_with_full_page(self._dots(ino, 0) + directory.after(0, len(directory.names)))
+
+    async def _drop_and_end(self, handle: DirHandle) -> Sequence[DirItem]:
+        await self._drop_kernel_copy(handle.ino)
+        return ()
+
+    async def _drop_and_read(self, handle: DirHandle, position: ListingPosition, plus: bool) -> Sequence[DirItem]:
         """Drop the kernel's copy of a listing, and continue reading.
 
         No program has seen the outdated copy, because the kernel uses only complete listings.
         """
-        kernel = self._cache.kernel
         handle.tick = self._attrs.tick
-        assert kernel is not None
         # Drop this handle's old entries, or they could enter a kernel copy that another handle is filling.
         handle.uncached = None
-        kernel.invalidate_inode(handle.ino, data=True)
-        if (cleared := kernel.cleared([handle.ino])) is not None:
+        await self._drop_kernel_copy(handle.ino)
+        if position.after >= position.last:
+            return ()
+        return await self._answer_later(handle, position, self._read_on(handle, position.after, plus))
+
+    async def _drop_kernel_copy(self, ino: int) -> None:
+        kernel = self._cache.kernel
+        assert kernel is not None
+        kernel.invalidate_inode(ino, data=True)
+        if (cleared := kernel.cleared([ino])) is not None:
             await cleared
-        return await self._read_on(handle, cookie, plus)
 
     async def _read_on(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
         """Read pages until one has entries after `cookie`. A page that changed while it was being read is good enough for this
@@ -210,7 +281,8 @@ class Listings:
                 pb.Request(readdir=pb.ReadDir(ino=handle.ino, after=after, limit=self._page_entries))
             )
             items = [DirItem(entry.name, entry.ino, entry.type, entry.cookie, None) for entry in response.entries]
-            handle.uncached = page = UncachedPage(after, items, response.eof or not items)
+            handle.uncached = page = UncachedPage(after, items, response.eof or not items, response.next_cookie)
+        handle.next_cookie = page.next_cookie
         return self._dots(handle.ino, cookie) + page.items[bisect_right(page.items, cookie, key=lambda item: item.cookie) :]
 
     def _source(self, handle: DirHandle, cookie: int, strict: bool) -> CachedDirectory:
@@ -275,6 +347,7 @@ class Listings:
         elif batch > _BATCH_MIN:
             batch = max(_BATCH_MIN, batch * 3 // 4)
         handle.batch = batch
+        handle.next_cookie = directory.next_cookie
         if directory is handle.window and len(directory.names) > 2 * self._page_entries:
             directory.begin_after(cookie)
         items = directory.after(cookie, batch)
@@ -373,6 +446,7 @@ class Listings:
                 set_entry(DirItem(name, ino, entry.type, last_cookie, attr))
             else:
                 directory.withhold(DirItem(name, ino, entry.type, last_cookie, None))
+        directory.note_cookies(response.next_cookie)
         directory.page_done(last_cookie, response.eof or not entries)
         self._dirs.grown(directory, len(entries))
 

@@ -304,6 +304,7 @@ class UncachedPage:
     after: int
     items: list[DirItem]
     is_last: bool
+    next_cookie: int  # of the directory
 
     def covers(self, cookie: int) -> bool:
         return self.after <= cookie and (self.is_last or cookie < self.items[-1].cookie)
@@ -316,6 +317,7 @@ class DirHandle:
     ino: int
     batch: int = 64
     expected: int = 0  # the cookie of the last entry returned
+    next_cookie: int = 0  # of the directory, when those entries were read
     window: CachedDirectory | None = None
     uncached: UncachedPage | None = None  # the last page, if the listing could not be cached
     # The kernel's copy of the listing, which reads through this handle fill.

@@ -35,6 +35,7 @@ from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_SIZE
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import chunk_maps
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -131,17 +132,13 @@ class SetAsideFiles:
                 ino, parent = names[ino][0], 0
 
     async def _list(self, names: dict[int, Name], parent: int) -> None:
-        after = 0
-        while len(names) < _NAMES_MAX:
-            page = await self.ask(readdir=pb.ReadDir(ino=parent, after=after))
-            for entry in page.entries:
+        cursor = ListingCursor()
+        while len(names) < _NAMES_MAX and not cursor.is_done:
+            for entry in cursor.take(await self.ask(readdir=pb.ReadDir(ino=parent, after=cursor.after))):
                 if entry.name not in (b".", b"..") and (
                     entry.ino not in names or names[entry.ino][1] == unknown_name(entry.ino)
                 ):
                     names[entry.ino] = (parent, entry.name)
-            if page.eof or not page.entries:
-                return
-            after = page.entries[-1].cookie
 
     def path(self, name: Name, names: Mapping[int, Name]) -> str:
         """Return the path of a name from the mount's root. It begins with `[inode N]` if a directory's name is unknown."""

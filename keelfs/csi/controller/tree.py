@@ -28,6 +28,7 @@ from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.csi.serving import CsiError
+from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient
@@ -116,13 +117,11 @@ class ControllerTree:
 
     async def entries(self, ino: int) -> AsyncIterator[tuple[str, int]]:
         """Yield (name, inode) for each entry of a directory. The inode is 0 unless the entry is a directory."""
-        readdir = pb.ReadDir(ino=ino, limit=1000, cred=_ROOT)
-        while page := await self._read(pb.Request(readdir=readdir), *GONE):
-            for entry in page.entries:
+        readdir, cursor = pb.ReadDir(ino=ino, limit=1000, cred=_ROOT), ListingCursor()
+        while not cursor.is_done and (page := await self._read(pb.Request(readdir=readdir), *GONE)):
+            for entry in cursor.take(page):
                 yield os.fsdecode(entry.name), entry.ino if stat.S_ISDIR(entry.type << 12) else 0
-                readdir.after = entry.cookie
-            if page.eof:
-                return
+            readdir.after = cursor.after
 
     async def directory(self, parent: int, name: str, mode: int) -> int:
         """Create a directory unless it exists, and return its inode."""

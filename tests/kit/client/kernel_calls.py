@@ -8,6 +8,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.client.filesystem import FileSystem
+from keelfs.core.listing_position import ListingPosition
 from tests.kit.client.local_mount import USER
 
 
@@ -70,6 +71,16 @@ async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, b
             await between(page)
     fs.listings.releasedir(ino, fh)
     return entries
+
+
+def position(after: int, last: int = 1_000_000) -> int:
+    """The cookie with which readdir continues after the entry that has the cookie `after` in the state."""
+    return ListingPosition(after, last).encode()
+
+
+def cookies(items: list) -> list[int]:
+    """The cookies that listed entries have in the state."""
+    return [ListingPosition.decode(item.cookie).after for item in items]
 
 
 def names(items: list) -> list[bytes]:

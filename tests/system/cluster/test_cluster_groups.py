@@ -20,6 +20,7 @@ from keelfs.admin.stores import mirror_copying
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
+from keelfs.core.cluster import formats
 from keelfs.metaserver.mirror.site_loss import best_cover
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.group_commands import create, list_groups, volumes
@@ -89,6 +90,8 @@ def test_a_rolling_restart_transfers_leadership_and_then_rebalances_it(home: Pat
             cluster.nodes[name].start()
             until(lambda: voters(cluster) == [ALL] * 3, "all voters")
         assert any("was transferred" in line and "group=3" in line for line in cluster.log("n3").splitlines())
+        with cluster.admin() as client:
+            assert client.of_group(3).finalize().format_before == formats.NEWEST  # as the first group
         assert "newest format" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
         until(lambda: leaders(cluster) == ALL, "spread leaders")
         assert "n1 leads" in cluster.keelfs("cluster", "transfer", cluster.address, "--group", 3, "--to", "n1").stderr

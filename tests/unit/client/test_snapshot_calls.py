@@ -10,7 +10,7 @@ from keelfs.client import snapshot_calls
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import LISTINGS_MAX, SnapshotCalls
 from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
-from tests.kit.client.kernel_calls import answer
+from tests.kit.client.kernel_calls import answer, position
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 
@@ -30,7 +30,7 @@ async def test_readers_of_a_huge_directory_keep_their_own_windows(meta: LocalMet
     calls = SnapshotCalls(files, meta)
 
     async def read(step: int) -> list[bytes]:
-        names, cookie = [], 2
+        names, cookie = [], position(2)
         while items := (await calls.readdir(ROOT, 0, cookie, plus=True))[:step]:
             names += [item.name for item in items]
             cookie = items[-1].cookie
@@ -40,7 +40,7 @@ async def test_readers_of_a_huge_directory_keep_their_own_windows(meta: LocalMet
     assert await asyncio.gather(read(3), read(7), read(20)) == [NAMES] * 3
     assert meta.counts["readdir"] <= 3 * (len(NAMES) / 50 + 3)
     assert not files.cache.handles.dirs
-    await asyncio.gather(*(calls.readdir(ROOT, 0, 200, plus=True) for _ in range(LISTINGS_MAX + 5)))  # never finished
+    await asyncio.gather(*(calls.readdir(ROOT, 0, position(200), plus=True) for _ in range(LISTINGS_MAX + 5)))  # never finished
     assert len(files.cache.handles.dirs) == LISTINGS_MAX
 
 

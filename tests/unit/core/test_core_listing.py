@@ -8,16 +8,17 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import reads
+from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT
+from keelfs.core.listing_position import ListingPosition
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
 pytestmark = pytest.mark.full
 
 NAMES = [b"n%d" % number for number in range(12)]
-CHANGE = st.tuples(
-    st.sampled_from(["create", "unlink", "within", "away", "back", "swap"]), st.sampled_from(NAMES), st.sampled_from(NAMES)
-)
+ACTIONS = ["create", "unlink", "within", "away", "back", "swap", "replace", "replace from outside", "whiteout"]
+CHANGE = st.tuples(st.sampled_from(ACTIONS), st.sampled_from(NAMES), st.sampled_from(NAMES))
 
 
 @pytest.mark.budget(full_s=5)
@@ -67,6 +68,9 @@ def disturb(world: World, directory: int, other: int, action: str, name: bytes, 
         "away": e.Rename(directory, name, other, name, 0, ROOT),
         "back": e.Rename(other, name, directory, name2, e.RENAME_NOREPLACE, ROOT),
         "swap": e.Rename(directory, name, other, name2, e.RENAME_EXCHANGE, ROOT),
+        "replace": e.Rename(directory, name, directory, name2, 0, ROOT),
+        "replace from outside": e.Rename(other, name, directory, name2, 0, ROOT),
+        "whiteout": e.Rename(directory, name, directory, name2, e.RENAME_WHITEOUT, ROOT),
     }
     world.do(ops[action])
 
@@ -91,3 +95,29 @@ def test_a_file_renamed_within_its_directory_is_listed_once(names: list[bytes], 
         for name in sorted(names_of(world, world.root)):
             world.do(e.Rename(world.root, name, world.root, b"%d-%s" % (turn, name[-3:]), e.RENAME_NOREPLACE, ROOT))
     assert sorted(listed_inos) == sorted(inode.ino for inode in inos if inode is not None)
+
+
+@pytest.mark.parametrize(("state_format", "expected"), [(formats.OLDEST, [b"b", b"a"]), (formats.NEWEST, [b"a", b"b"])])
+def test_a_replaced_name_keeps_its_place_except_in_the_old_format(state_format: int, expected: list[bytes]) -> None:
+    world = World(state_format=state_format)
+    for name in (b"a", b"b", b"new"):
+        world.do(e.Create(world.root, name, 0o644, 0, True, ROOT))
+    world.do(e.Rename(world.root, b"new", world.root, b"a", 0, ROOT))
+    assert [entry.name for entry in reads.readdir(world.txn, world.root, 0, 10).entries] == expected
+
+
+@pytest.mark.parametrize("width", range(2, 62))
+def test_a_position_keeps_its_cookie_and_never_shortens_the_listing(width: int) -> None:
+    for last in (1 << (width - 1), (1 << (width - 1)) + 1, (1 << width) - 1):
+        for after in (0, 1, last - 1, last):
+            number = ListingPosition(after, last).encode()
+            decoded = ListingPosition.decode(number)
+            assert 0 < number < 1 << 63
+            assert (decoded.after, decoded.encode()) == (after, number)
+            assert decoded.last == last if width < 32 else decoded.last >= last
+
+
+@given(st.integers(0, 2**64 - 1))
+def test_any_offset_is_a_position_that_can_be_encoded(offset: int) -> None:
+    _, last = ListingPosition.decode(offset)
+    assert ListingPosition(last, last).encode() < 1 << 63

@@ -85,6 +85,19 @@ def test_find_can_resume_from_every_position(tree):
         list(tree.scan("d", find={"position": pieces[0].position}))
 
 
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_find_ends_although_each_found_file_gets_a_sibling(tree, is_resumed):
+    found, pieces = [], tree.scan(find={})
+    while len(found) < 50 and (piece := next(pieces, None)) is not None and len(piece.position) > 1:
+        for path in paths([piece]):
+            found.append(path)
+            directory, _, name = path.rpartition("/")
+            tree.inode_of(ops.Create(tree.resolve(directory), f"{name}.gz".encode(), 0o644, 0, True, ROOT))
+        if is_resumed:
+            pieces = tree.scan(find={"position": piece.position})
+    assert found + paths([piece] if piece else []) == FILES
+
+
 @pytest.mark.parametrize("mode", [0o700, 0o711, 0o744])
 def test_running_and_resumed_scans_skip_a_directory_that_became_inaccessible(tree, mode):
     running, inner = tree.scan(uid=7, find={}), tree.scan("d", uid=7, find={})

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.kit import acl_text, syscalls
-from tests.kit.real import bursts
+from tests.kit.real import bursts, listings
 from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, OpenFile, Place, area_of
 from tests.system.whole.plan import Kind, verb
@@ -221,6 +221,22 @@ def burst(step: Step) -> None:
 
     contents = [step.data(step.rng.randint(1, step.pick(SIZES[:3]))) for _ in range(step.pick([2, 2, 5]))]
     step.call(fill_and_churn, step.new_name(), *contents)
+
+
+@verb(Kind.FILES, weight=2)
+def edit_while_listing(step: Step) -> None:
+    """Replace files while their directory is being listed. Local file systems may repeat a name, so repeats are ignored."""
+
+    def edit(directory: Path) -> list[str]:
+        names, listed = listings.fill(directory, 6), set[str]()
+        with opened(directory, os.O_RDONLY) as fd:
+            for page in listings.steps(lambda: listings.next_names(fd, 128)):
+                for name in sorted(set(page) - listed):
+                    listings.replace(directory / name)
+                listed.update(page)
+        return sorted(listed.intersection(names))
+
+    step.call(edit, step.new_name())
 
 
 @verb(Kind.FILES, weight=2)

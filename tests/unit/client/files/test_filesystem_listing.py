@@ -13,7 +13,7 @@ from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import DirItem
 from keelfs.client.session.events import LOST
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.client.kernel_calls import answer, at_once, make, names, refusal, walk
+from tests.kit.client.kernel_calls import answer, at_once, cookies, make, names, position, refusal, walk
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 
@@ -27,7 +27,7 @@ async def test_a_listing_returns_every_entry_once_in_order_with_attributes(
     meta.populate(ROOT, expected)
     listing = await walk(fs, ROOT)
     assert names(listing) == [b".", b"..", *expected]
-    assert [item.cookie for item in listing] == list(range(1, entries + 3))
+    assert cookies(listing) == list(range(1, entries + 3))
     assert all(item.attr.ino == item.ino for item in listing[2:])
     assert len(meta.sent) == meta.counts["readdir"] == max(1, -(-entries // 1000))
     assert names(await walk(fs, ROOT, take=1000)) == names(listing)  # now from the cache
@@ -70,7 +70,7 @@ async def test_a_listing_skips_no_entry_while_listed_entries_are_removed(
 
     async def remove(items: list) -> None:
         for item in items:
-            if item.cookie > 2:
+            if item.name not in (b".", b".."):
                 await fs.names.unlink(ROOT, item.name, USER)
 
     listing = await walk(fs, ROOT, between=remove)
@@ -92,8 +92,6 @@ async def test_a_listing_returns_each_unchanged_entry_once_despite_concurrent_ch
     counter = iter(range(10**6))
 
     async def churn(items: list) -> None:
-        if next(counter) > 100:
-            return  # a listing that grows as fast as it is read has no end
         await fs.names.unlink(ROOT, next(ours), USER)
         meta.foreign(unlink=pb.Unlink(parent=ROOT, name=next(theirs)))
         await make(fs, ROOT, b"ours%d" % next(counter))
@@ -114,6 +112,63 @@ async def test_two_readers_of_one_listing_share_its_pages(fs: FileSystem, meta: 
     assert meta.counts["readdir"] == 3
 
 
+async def _replace(fs: FileSystem, name: bytes) -> None:
+    await make(fs, ROOT, b"temporary")
+    await fs.names.rename(ROOT, b"temporary", ROOT, name, 0, USER)
+
+
+def _replace_elsewhere(meta: LocalMeta, name: bytes) -> None:
+    meta.foreign(create=pb.Create(parent=ROOT, name=b"temporary", mode=0o600))
+    meta.foreign(rename=pb.Rename(parent=ROOT, name=b"temporary", parent2=ROOT, name2=name))
+
+
+@pytest.mark.parametrize("cache", ["empty", "filled", "too small", "reset"])
+@pytest.mark.parametrize("elsewhere", [False, True], ids=["here", "elsewhere"])
+async def test_a_listing_ends_and_has_each_name_once_while_files_are_added_and_replaced(
+    meta: LocalMeta, cache: str, elsewhere: bool
+) -> None:
+    fs = mount(meta, huge_directory=10 if cache == "too small" else 10**6, page_entries=8)
+    expected = [b"n%d" % n for n in range(24)]
+    meta.populate(ROOT, expected)
+    if cache == "filled":
+        await walk(fs, ROOT)
+
+    async def change(items: list) -> None:
+        assert len(meta.entries(ROOT)) < 100, "the listing does not end"
+        for name in (items[-1].name, expected[-1], *[item.name + b".gz" for item in items]):
+            if elsewhere:
+                _replace_elsewhere(meta, name)
+            else:
+                await _replace(fs, name)
+        if cache == "reset":
+            meta.reset(LOST)
+
+    assert names(await walk(fs, ROOT, take=5, between=change))[2:] == expected
+    assert sorted(names(await walk(fs, ROOT))[2:]) == sorted(meta.entries(ROOT))
+
+
+@pytest.mark.parametrize("huge", [True, False])
+@pytest.mark.parametrize("elsewhere", [False, True], ids=["here", "elsewhere"])
+async def test_a_rewound_listing_includes_a_new_entry_beyond_the_cached_pages(
+    meta: LocalMeta, huge: bool, elsewhere: bool
+) -> None:
+    fs = mount(meta, huge_directory=10 if huge else 10**6, page_entries=8)
+    meta.populate(ROOT, [b"n%d" % n for n in range(40)])
+    if huge:
+        await walk(fs, ROOT)
+    fh = fs.listings.opendir(ROOT, USER).fh
+    await answer(fs.listings.readdir(ROOT, fh, 0, plus=True))
+    if elsewhere:
+        meta.populate(ROOT, [b"new"])
+        _replace_elsewhere(meta, b"new")
+    else:
+        await make(fs, ROOT, b"new")
+    listed = list(await answer(fs.listings.readdir(ROOT, fh, 0, plus=True)))
+    while items := await answer(fs.listings.readdir(ROOT, fh, listed[-1].cookie, plus=True)):
+        listed += items
+    assert names(listed)[2:] == list(meta.entries(ROOT))
+
+
 async def test_a_listing_continues_after_a_cache_reset(meta: LocalMeta) -> None:
     fs = mount(meta, page_entries=50)
     expected = [b"n%d" % n for n in range(400)]
@@ -129,7 +184,7 @@ async def test_a_listing_continues_after_a_cache_reset(meta: LocalMeta) -> None:
 
 async def test_readdir_resumes_from_a_cookie_on_an_unknown_handle(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(100)])
-    items = await answer(fs.listings.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle from a previous worker
+    items = await answer(fs.listings.readdir(ROOT, 77 << 8, position(50), plus=False))  # a handle from a previous worker
     assert names(list(items))[0] == b"n48"
 
 
@@ -172,7 +227,7 @@ async def test_listing_and_removing_all_entries_takes_linear_work(meta: LocalMet
         directory.set(DirItem(b"n%d" % n, 10_000 + n, 8, n + 3, None))
     copied, compact = [], CachedDirectory._compact
     monkeypatch.setattr(CachedDirectory, "_compact", lambda self: copied.append(len(self.names)) or compact(self))
-    served, removed, cookie = 0, 0, 2
+    served, removed, cookie = 0, 0, position(2)
     while items := at_once(fs.listings.readdir(top, 1 << 8, cookie, plus=False)):
         served += len(items)
         for item in items[:32]:
@@ -235,7 +290,8 @@ async def test_a_listing_includes_an_entry_whose_concurrent_removal_fails(
 async def _start_readdir(fs: FileSystem, meta: LocalMeta) -> asyncio.Future[list]:
     """Start a readdir of the root after `.` and `..`. Its reply is held back until `meta.deliver` is called."""
     meta.holding = True
-    reading = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 2, plus=True)))
+    fh = fs.listings.opendir(ROOT, USER).fh
+    reading = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fh, position(2), plus=True)))
     for _ in ("the reader", "its page"):  # each is a task
         await asyncio.sleep(0)
     assert meta.held

@@ -15,7 +15,7 @@ from keelfs.client.files.access_times import NOATIME
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.budget import Budget
-from tests.kit.client.kernel_calls import answer, walk
+from tests.kit.client.kernel_calls import answer, cookies, walk
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 
@@ -161,7 +161,7 @@ class Run:
                     assert without_versions(attr.raw) == without_versions(meta.attr(attr.ino))
             listed = await walk(fs, parent, take=2)
             assert [item.name for item in listed[2:]] == sorted(truth, key=lambda entry_name: truth[entry_name][1])
-            assert [item.cookie for item in listed[2:]] == sorted(cookie for _, cookie in truth.values())
+            assert cookies(listed[2:]) == sorted(cookie for _, cookie in truth.values())
             for item in listed[2:]:
                 assert item.attr is None or without_versions(item.attr.raw) == without_versions(meta.attr(item.ino))
             assert without_versions((await answer(fs.attributes.getattr(parent, None))).raw) == without_versions(

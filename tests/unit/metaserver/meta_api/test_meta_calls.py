@@ -7,6 +7,7 @@ import errno
 import grpc
 
 from keelfs.core import entry as ops
+from keelfs.core.listing_position import ListingPosition
 from keelfs.core.model import Limits
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import meta_service_pb2 as api
@@ -99,6 +100,20 @@ async def test_a_listing_continues_across_changes(meta: MetaCalls) -> None:
     assert not rest.next_page_token
 
 
+async def test_a_listing_ends_and_has_each_name_once_while_files_are_added_and_replaced(meta: MetaCalls) -> None:
+    for name in "abcde":
+        await meta.Create(name)
+    listed, token = [], ""
+    while (token or not listed) and len(listed) < 20:
+        page = await meta.ReadDir("/", page_size=2, page_token=token)
+        listed += [entry.name for entry in page.entries]
+        token = page.next_page_token
+        for name in ("e", *[entry.name + suffix for entry in page.entries for suffix in ("", ".gz")]):
+            await meta.Create("temporary")
+            await meta.Rename("temporary", new_path=name)
+    assert listed == list("abcde")
+
+
 async def test_xattrs_can_be_set_read_listed_and_removed(meta: MetaCalls) -> None:
     await refused(meta.SetXattr("/", name="user.a", replace_only=True), errno.ENODATA)
     await meta.SetXattr("/", name="user.a", value=b"\0x", create_only=True)
@@ -180,7 +195,7 @@ async def test_a_junction_in_a_snapshot_is_an_empty_directory(site: Site, meta: 
     assert await meta.names(".snapshots/s/j") == []
     assert not (await meta.Lookup(".snapshots/s/j")).attributes.junction
     for path in ("/", ".snapshots", ".snapshots/s"):
-        assert not (await meta.ReadDir(path, page_token=str(2**64 - 1))).entries
+        assert not (await meta.ReadDir(path, page_token=str(ListingPosition(2**60, 2**61 - 1).encode()))).entries
 
 
 async def test_an_unprivileged_caller_cannot_make_privileged_changes(meta: MetaCalls) -> None:
@@ -213,7 +228,7 @@ async def test_invalid_arguments_fail_the_call_but_keep_the_session(site: Site, 
         errno.EINVAL: [
             *[meta.GetAttr(path) for path in ("", ".", "f/..", "a\0b")],
             *[meta.Create("g", mode=mode) for mode in ("8", "-1", "10000", "0o7", "7\n")],
-            *[meta.ReadDir("/", page_token=token) for token in ("x", "-1", "9" * 20, "9" * 5000)],
+            *[meta.ReadDir("/", page_token=token) for token in ("x", "-1", "0", "7", "9" * 19, "9" * 20, "9" * 5000)],
             *[meta.GetAttr("/", caller=caller) for caller in ({}, {"gid": 1}, ALICE | {"groups": range(1025)})],
             *[meta.SetAcl("f", entries=acl(base + more)) for more in ("OTHER::", "USER::", "MASK:1:", "MASK::7")],
             *[meta.SetAttr("f", access_time=time) for time in ({"nanos": -1}, {"seconds": 1 << 62})],
