@@ -95,7 +95,7 @@ async def test_commands_cover_all_groups(cluster: Groups, tmp_path: Path) -> Non
     assert "RAFT GROUPS" in (await run(cluster, "top", server, "--once")).stdout
     assert [mount["volume"] for mount in (await run_json(cluster, "top", f"keel://{server}/two"))["mounts"]] == ["two"]
     assert top["at_leader"][0]["p99_s"] > 0
-    await cluster.sites[2].apply(Reap((), 1))  # so that the two logs differ in length
+    await cluster.sites[1].apply(Reap((), 1))  # so that the two logs differ in length
     stats = await cluster.admin(lambda client: [client.changelog_stat(name).last for name in ("one", "two")])
     assert stats == [site.server.resources.replicator.status().index_applied for site in cluster.sites.values()]
     assert stats[0] != stats[1]
