@@ -27,11 +27,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import select
 import threading
 import time
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
@@ -43,7 +44,7 @@ from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
-from keelfs.fuseclient.kernel.open_inodes import OpenInodes
+from keelfs.fuseclient.kernel.open_inodes import NotifyChannel, OpenInodes
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, prune, store_nothing
 from keelfs.protos.lease_times import CACHED_S
@@ -57,15 +58,6 @@ _DISCONNECTED_ERRNOS: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno
 log = get_logger(__name__)
 
 
-class NotifyChannel(Protocol):
-    """Delivers notifications to the kernel. Several threads use it."""
-
-    def send(self, message: bytes, *data: Buffer) -> None:
-        """Write a notification to the kernel, followed by its data. Raises OSError."""
-
-    def close(self) -> None: ...
-
-
 class DeviceChannel:
     """Writes notifications to a duplicate of the FUSE descriptor.
 
@@ -77,6 +69,11 @@ class DeviceChannel:
 
     def send(self, message: bytes, *data: Buffer) -> None:
         os.writev(self._fd, (message, *data))
+
+    def has_requests(self) -> bool:
+        poll = select.poll()
+        poll.register(self._fd, select.POLLIN)
+        return bool(poll.poll(0))
 
     def close(self) -> None:
         os.close(self._fd)
@@ -171,7 +168,7 @@ class KernelNotifier:
         self.former_names = NameNotifier(self._write)
         self.gates = Gates(self._names_settled, partial(self.invalidate_inode, data=False))
         self.ends = FileEnds(self.pages)
-        self.files = OpenInodes(channel.send, self.pages, self.ends, partial(self.invalidate_entry, nodes.root))
+        self.files = OpenInodes(channel, self.pages, self.ends, partial(self.invalidate_entry, nodes.root))
         self._pools = (self.pages, self._ranges, self.files.stores, self.files.barriers)
         # Recent invalidations, by which the driver detects stale answers. Includes inodes that the kernel does not have yet.
         self.invalidated: Overtakes[int] = Overtakes()

@@ -23,8 +23,9 @@ import secrets
 import subprocess
 import sys
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.page_drops import PageDrops
@@ -44,17 +45,29 @@ if ctypes.CDLL(None).statx(-100, sys.stdin.buffer.read(), 0x4000, 0x200, status)
 log = get_logger(__name__)
 
 
+class NotifyChannel(Protocol):
+    """Delivers notifications to the kernel. Several threads use it."""
+
+    def send(self, message: bytes, *data: Buffer) -> None:
+        """Write a notification to the kernel, followed by its data. Raises OSError."""
+
+    def has_requests(self) -> bool:
+        """Whether the kernel has a request that is not read yet."""
+
+    def close(self) -> None: ...
+
+
 class OpenInodes:
     """Implements KernelFiles (keelfs/client/operations.py). Inode numbers of files are also their node ids."""
 
-    def __init__(self, send: Callable[..., None], pages: PageDrops, ends: FileEnds, drop_name: Callable[[bytes], None]) -> None:
-        """`send` is NotifyChannel.send. `drop_name` removes a name of the root directory from the kernel's cache."""
+    def __init__(self, channel: NotifyChannel, pages: PageDrops, ends: FileEnds, drop_name: Callable[[bytes], None]) -> None:
+        """`drop_name` removes a name of the root directory from the kernel's cache."""
         self.mountpoint = b""  # set by the driver, if it answers the lookups of `aliases`
         self.aliases: dict[bytes, int] = {}  # the secret names that are being looked up, and their inodes
         # Both notifications can wait for a request, so threads write them.
         self.stores = PageDrops(self._write_store)
         self.barriers = PageDrops(self._write_barrier)
-        self._send = send
+        self._channel = channel
         self._pages = pages
         self._ends = ends
         self._drop_name = drop_name
@@ -85,6 +98,9 @@ class OpenInodes:
     def forget_old_size(self, ino: int) -> None:
         self._ends.forget([ino])
 
+    def has_unread_requests(self) -> bool:
+        return self._channel.has_requests()
+
     def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
         if self.is_past_barrier(ino):  # a barrier that is still waiting serves this caller too
             self.barriers.put(ino, inval_entry(ino, b"barrier", 0))
@@ -97,7 +113,7 @@ class OpenInodes:
 
     def _write_store(self, message: bytes) -> bool:
         try:
-            self._send(message, _UNREADABLE)
+            self._channel.send(message, _UNREADABLE)
         except OSError as failure:
             if failure.errno not in (errno.EFAULT, errno.ENOENT):
                 self._can_raise = False
@@ -105,7 +121,7 @@ class OpenInodes:
 
     def _write_barrier(self, message: bytes) -> bool:
         with contextlib.suppress(OSError):  # ENOTDIR is the normal result
-            self._send(message)
+            self._channel.send(message)
         return True
 
 

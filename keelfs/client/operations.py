@@ -150,6 +150,9 @@ class KernelFiles(Protocol):
     async def reload_size(self, ino: int) -> int | None:
         """Make the kernel ask for the size, which is slow. Returns the size that it then has, or None if that is impossible."""
 
+    def has_unread_requests(self) -> bool:
+        """Whether the kernel has requests, for any inode, that the driver has not read yet."""
+
     def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
         """Start a barrier. Returns a future for its end, or None if no call has locked the inode."""
 

@@ -291,7 +291,7 @@ class FileIo:
             in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
         # Until the old pages are gone, a larger size would let readers see the zeros after the old end.
         if file.opens == 1 or in_kernel.kernel.dropped(file.ino) is None:
-            in_kernel.raise_size(file.size, has_writers=has_writers)
+            in_kernel.raise_size(file.size, has_writers=has_writers, has_queued_writes=file.queued_writes > 0)
 
     def _track_created(self, file: OpenFile, attr: Attr, flags: int) -> None:
         """Record the size in the answer to a create, which the kernel always accepts."""
@@ -454,7 +454,7 @@ class FileIo:
             handle.file.queued_writes += 1
             try:
                 async with handle.file.exclusive:
-                    count, append, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
+                    count, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
             finally:
                 handle.file.queued_writes -= 1
         finally:
@@ -462,14 +462,14 @@ class FileIo:
                 self._drop_refused_pages(ino, offset + count, len(data) - count, flags)
         if waiting is not None:
             await waiting
-        return await self._finish_write(handle, offset, count, flags, append=append)
+        return await self._finish_write(handle, offset, count, flags)
 
     async def _accept(
         self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
-    ) -> tuple[int, bool, Awaitable[None] | None]:
+    ) -> tuple[int, Awaitable[None] | None]:
         """Buffer as much of the data as may be written. The caller holds `file.exclusive`.
 
-        Returns that length, whether it was appended, and what the writer has to wait for.
+        Returns that length, and what the writer has to wait for.
         """
         file, count = handle.file, len(data)
         if file.stale:
@@ -490,25 +490,23 @@ class FileIo:
             place = file.data.append_at if append else offset
             count = await self._reservation.reserve_for(file, place, count, may_be_short=may_be_short)
         self._handles.require_unfenced(fh)  # the session may have ended while the write waited
-        return count, append, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
+        return count, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
 
     async def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> int:
         """Complete a write whose data the previous worker had already accepted before a takeover."""
         handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
         if flags & os.O_APPEND:
             self._drop_appended(handle.file, offset, count, flags)
-        # A direct write with RWF_NOAPPEND may get no fsync, so it must not pass for an append.
-        append = flags & (os.O_APPEND | os.O_DIRECT) == os.O_APPEND and self._cache.kernel_file(handle.file) is not None
-        return await self._finish_write(handle, offset, count, flags, append=append)
+        return await self._finish_write(handle, offset, count, flags)
 
-    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int, *, append: bool) -> int:
+    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int) -> int:
         """Store a synchronous write, and return its length."""
         file, ino = handle.file, handle.file.ino
         is_sync = (flags | handle.flags) & os.O_DSYNC or self.sync
-        # The kernel sends an fsync after the last part of a synchronous append, except with FOPEN_DIRECT_IO. Storing each part
-        # would let other mounts append between them.
-        gets_fsync = append and flags & os.O_DSYNC and not handle.flags & DIRECT_IO and file.in_kernel is not None
-        if is_sync and not (gets_fsync and may_continue(offset, count, flags)):
+        # The kernel sends an fsync after a synchronous write through the page cache, but not always after a direct one. Storing
+        # each part of an append before that would let other mounts append between them.
+        gets_fsync = flags & (os.O_DSYNC | os.O_DIRECT) == os.O_DSYNC and self._cache.kernel_file(file) is not None
+        if is_sync and not (gets_fsync and flags & os.O_APPEND):
             file.end_call()
             await file.flush(handle)
             settled = self._meta.settled(ino)

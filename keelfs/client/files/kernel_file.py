@@ -40,6 +40,7 @@ class KernelFile:
     gap: range = range(0)  # sizes within the bounds that the kernel cannot have
     is_too_large: bool = False  # a lock is held, but the size could not be lowered
     has_appenders: bool = False
+    raised: int = 0  # the last size from `raise_between_appends`
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
 
@@ -57,6 +58,7 @@ class KernelFile:
     def note_size(self, size: int) -> None:
         """Record a size to which the kernel's may fall, for example through a short READ after the file has shrunk."""
         self.floor = min(self.floor, size)
+        self.raised = min(self.raised, size)
 
     def note_sent(self, size: int) -> None:
         """Record a size that the kernel may get."""
@@ -80,7 +82,7 @@ class KernelFile:
 
     def note_resized(self, size: int) -> None:
         """Record a size that the kernel is certain to take, while no write is in progress."""
-        self.floor = self.ceiling = size
+        self.floor = self.ceiling = self.raised = size
         self.is_too_large = False
         self.gap = range(0)
 
@@ -100,15 +102,29 @@ class KernelFile:
         elif size >= self.gap.stop > 0:
             self.gap = range(0)
 
-    def raise_size(self, size: int, *, has_writers: bool) -> None:
-        """Raise the kernel's size to `size`. `has_writers` is whether a write may be in progress."""
-        if size <= self.floor:
+    def raise_size(self, size: int, *, has_writers: bool, has_queued_writes: bool) -> None:
+        """Raise the kernel's size to `size`, and the floor too, unless a pending append may have used the old size.
+
+        `has_writers` is whether another handle can write, and `has_queued_writes` whether a WRITE waits to enter the buffer.
+        """
+        if size <= self.floor or not self._store(size) or has_queued_writes:
             return
+        if not has_writers or self._has_no_writes():
+            self.floor = size
+
+    def _store(self, size: int) -> bool:
         self.note_sent(size)
-        if not self.kernel.raise_size(self.ino, size):
+        is_raised = self.kernel.raise_size(self.ino, size)
+        if not is_raised:
             self.forget_size()  # the kernel may still take the size, at any time
-        elif not has_writers or self.kernel.start_barrier(self.ino) is None:
-            self.floor = size  # no append is in progress that could have used the old size
+        return is_raised
+
+    def _has_no_writes(self) -> bool:
+        """Return whether the mount has got the WRITEs of all calls that have begun.
+
+        The barrier is not enough. An asynchronous direct write that ends within the file unlocks the inode without waiting.
+        """
+        return self.kernel.start_barrier(self.ino) is None and not self.kernel.has_unread_requests()
 
     async def raise_between_appends(self, size: Callable[[], int]) -> None:
         """Raise the kernel's size to `size()`, and wait for an append that may have used the old size.
@@ -122,9 +138,9 @@ class KernelFile:
             if not dropped.done():  # the driver makes the kernel ignore the answer
                 return
         new_size = size()
-        self.raise_size(new_size, has_writers=True)
-        if self.floor < new_size and (barrier := self.kernel.start_barrier(self.ino)) is not None:
+        if self._store(new_size) and (barrier := self.kernel.start_barrier(self.ino)) is not None:
             await asyncio.wait([barrier], timeout=_BARRIER_S)
+        self.raised = new_size
 
     async def lower_size(self, size: int) -> bool:
         """Lower the kernel's size to `size` if it may be larger. Returns False if that has failed."""
@@ -133,7 +149,7 @@ class KernelFile:
             return True
         kernel_size = await self.kernel.reload_size(self.ino)
         # A write that has run meanwhile may have raised the size again.
-        if kernel_size == size and self.kernel.start_barrier(self.ino) is None and self.ceiling == ceiling:
+        if kernel_size == size and self._has_no_writes() and self.ceiling == ceiling:
             self.ceiling = size
             self.kernel.forget_old_size(self.ino)
         return kernel_size is not None

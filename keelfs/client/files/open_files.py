@@ -161,7 +161,7 @@ class OpenFile:
         if in_kernel is None or not (in_kernel.has_appenders and self.is_read and self.opens > self.readers):
             return False
         # Raising the size makes the kernel ignore the answer, which must not happen to a new mode or owner.
-        return self.size > in_kernel.floor and access_of(attr) == in_kernel.access
+        return self.size > max(in_kernel.floor, in_kernel.raised) and access_of(attr) == in_kernel.access
 
     async def resolve_size(self) -> None:
         """Ask the service if `size` is in doubt."""
