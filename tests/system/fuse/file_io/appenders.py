@@ -36,7 +36,9 @@ class Appender(NamedTuple):
         return _HEADER.pack(self.writer, number).ljust(self.sizes[number], bytes([65 + self.writer * 16 + number % 16]))
 
     def situation(self, driver: str) -> Situation:
-        arguments = {"via": self.via, "flags": self.rw_flags, "segments": self.segments, "size": max(self.sizes)}
+        parts = split(self.skew, max(self.sizes), self.segments)
+        pages = sum((address % PAGE + size + PAGE - 1) // PAGE for address, size in parts)  # a segment has at least one
+        arguments = {"via": self.via, "flags": self.rw_flags, "pages": pages}
         flags = bits(self.open_flags)
         return Situation("write", arguments, driver, flags, flags | os.O_APPEND * (self.appending == "setfl"))
 

@@ -106,6 +106,7 @@ class Pair:
         self.confirmed: dict[str, list[Range]] = {}
         self._open_flags: dict[int, int] = {}
         self._observers: dict[str, int] = {}  # a readable descriptor of each local file
+        self._sizes_before_o_trunc: dict[str, list[int]] = {}
         self._dirty: set[str] = set()
         self._stored_by_mapping: set[str] = set()
         self._lock = ""
@@ -195,7 +196,7 @@ class Pair:
         if "mapping" in arguments and arguments["mapping"] not in self.local.mappings:
             return
         now = self._situation(step)
-        if self._is_undefined(now):
+        if self._is_undefined(now) or needs(Remedy.OMISSION, now):
             return
         closes = step.call == "close" or (step.call in ("open", "dup") and arguments["slot"] in self.local.fds)
         # Closing any descriptor of a file releases the process's record locks.
@@ -228,6 +229,7 @@ class Pair:
             fcntl.fcntl(self.ours.fds[arguments["fd"]].number, fcntl.F_GETFL),
             size,
             self.local.position(arguments["fd"]),
+            tuple(self._sizes_before_o_trunc.get(name, ())),
         )
 
     def _is_undefined(self, now: Situation) -> bool:
@@ -291,16 +293,16 @@ class Pair:
             opened = self.local.fds[arguments["slot"]]
             if opened.name not in self._observers:
                 self._observers[opened.name] = os.open(f"/proc/self/fd/{opened.number}", os.O_RDONLY)
+        if now.has("O_TRUNC") and now.size:
+            self._sizes_before_o_trunc.setdefault(name, []).append(now.size)
         if now.call == "dup":
             self._open_flags[arguments["slot"]] = now.open_flags
         if (size := self._size(name)) != now.size:
             self._unconfirm(name, min(size, now.size), BEYOND)
         if now.call in _WRITING_CALLS and result:
-            start = now.position if arguments.get("offset") is None else arguments["offset"]
-            if now.appends:
-                start = now.size
+            start = now.size if now.appends else now.offset
             self._unconfirm(name, start, start + result)
-            if now.status_flags & os.O_DSYNC or now.has("RWF_DSYNC", "RWF_SYNC"):
+            if now.is_synchronous:
                 self.confirmed[name].append((start, start + result))
         if now.has("FALLOC_FL_PUNCH_HOLE", "FALLOC_FL_ZERO_RANGE"):
             self._unconfirm(name, arguments["offset"], arguments["offset"] + arguments["size"])

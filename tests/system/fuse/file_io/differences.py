@@ -23,6 +23,7 @@ class Situation:
     status_flags: int = 0  # and now
     size: int = 0
     position: int = 0
+    sizes_before_o_trunc: tuple[int, ...] = ()  # the sizes from which this process has emptied the file with O_TRUNC
 
     @property
     def via(self) -> str:
@@ -31,6 +32,25 @@ class Situation:
     def has(self, *flags: str) -> bool:
         """Return whether the call has one of these flags."""
         return not set(flags).isdisjoint(self.arguments.get("flags", "").split("|"))
+
+    @property
+    def offset(self) -> int:
+        """The offset that the call names, or else the file position."""
+        offset: int | None = self.arguments.get("offset")
+        return self.position if offset is None else offset
+
+    @property
+    def uses_position_in_io_uring(self) -> bool:
+        return self.via == "io_uring" and self.call != "sync" and "offset" not in self.arguments
+
+    @property
+    def bypasses_page_cache(self) -> bool:
+        """Whether the mount has opened the descriptor with FOPEN_DIRECT_IO."""
+        return self.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
+
+    @property
+    def is_synchronous(self) -> bool:
+        return self.has("RWF_DSYNC", "RWF_SYNC") or bool(self.status_flags & os.O_DSYNC)
 
     @property
     def appends(self) -> bool:
@@ -44,6 +64,7 @@ class Remedy(enum.Enum):
 
     REFUSAL = enum.auto()  # if the mount fails with `error`, the step is left out locally, so it must have had no effect
     POSITION = enum.auto()  # the position on the mount is set to the local one
+    OMISSION = enum.auto()  # the step is left out on both sides
     NO_UMASK = enum.auto()  # both calls are made with the umask 0
     NOT_CONCURRENTLY = enum.auto()  # mounts that append at the same time, without a lock, do not use this call
 
@@ -74,13 +95,13 @@ DIFFERENCES: Final = (
     Difference(
         "with O_DIRECT, io_uring does not advance the file position; nor does it on ext4, unless the file grows",
         "kiocb_done (io_uring/rw.c) stores the position only for requests that were not queued",
-        lambda now: now.via == "io_uring" and "offset" not in now.arguments and now.status_flags & os.O_DIRECT,
+        lambda now: now.uses_position_in_io_uring and now.status_flags & os.O_DIRECT,
         Remedy.POSITION,
     ),
     Difference(
         "nor does it on a descriptor that was opened with O_WRONLY and O_DIRECT, after F_SETFL has cleared O_DIRECT",
         "fuse_direct_write_iter (fs/fuse/file.c) leaves the position to fuse_direct_IO, which does not store it",
-        lambda now: now.via == "io_uring" and now.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT,
+        lambda now: now.uses_position_in_io_uring and now.bypasses_page_cache,
         Remedy.POSITION,
     ),
     Difference(
@@ -88,6 +109,18 @@ DIFFERENCES: Final = (
         "fuse_write_flags (fs/fuse/file.c) does not pass IOCB_APPEND on, so the mount sees a pwrite",
         lambda now: now.has("RWF_APPEND") and not now.status_flags & os.O_APPEND,
         Remedy.NOT_CONCURRENTLY,
+    ),
+    Difference(
+        "a synchronous append of over 256 pages or segments can be torn, if open had O_WRONLY and O_DIRECT",
+        "fuse_direct_io (fs/fuse/file.c) splits it without marking the last part, and fuse_direct_write_iter sends no fsync",
+        lambda now: now.bypasses_page_cache and now.is_synchronous and now.arguments.get("pages", 0) > 256,
+        Remedy.NOT_CONCURRENTLY,
+    ),
+    Difference(
+        "with O_APPEND, RWF_NOAPPEND appends if its offset is the size that the file had before another open with O_TRUNC",
+        "fuse_write_flags (fs/fuse/file.c) does not pass the flag on, and fuse_open truncates while an append may be running",
+        lambda now: now.has("RWF_NOAPPEND") and now.status_flags & os.O_APPEND and now.offset in now.sizes_before_o_trunc,
+        Remedy.OMISSION,
     ),
     # The library pyfuse3 forces the rest.
     Difference(
