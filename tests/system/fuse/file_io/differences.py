@@ -131,6 +131,12 @@ DIFFERENCES: Final = (
         "ENOTSUP",
     ),
     Difference(
+        "with pyfuse3, any append of over 256 pages or segments can be torn, if open had O_WRONLY and O_DIRECT",
+        "pyfuse3 does not pass the flags of a WRITE on, so each may be synchronous",
+        lambda now: now.driver == "pyfuse3" and now.bypasses_page_cache and now.arguments.get("pages", 0) > 256,
+        Remedy.NOT_CONCURRENTLY,
+    ),
+    Difference(
         "with pyfuse3, the umask applies even below a default ACL",
         "pyfuse3 does not ask for FUSE_DONT_MASK, so fuse_create_open (fs/fuse/dir.c) applies it",
         lambda now: now.driver == "pyfuse3" and now.has("O_CREAT"),
