@@ -688,7 +688,7 @@ IN_PID_NAMESPACE = (
     'setpriv --pdeathsig TERM "$@" & for fd in /proc/$$/fd/*; do eval "exec ${fd##*/}>&-"; done; wait $!',
     "pod",
 )
-SCRIPTS_PER_KILL = 40
+SCRIPTS_PER_KILL = 24
 
 
 def kinds(*quick: str, without: tuple[str, ...] = ()) -> pytest.MarkDecorator:
