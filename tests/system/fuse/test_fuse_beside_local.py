@@ -775,4 +775,4 @@ def test_a_program_leaves_the_same_files_as_on_a_local_disk(name: str, mounts: r
         directory.mkdir()
         sh(script, directory, IN=str(home), PYTHON=sys.executable)
     for mount in (mounts.first, mounts.second):
-        programs.compare_trees(mount / home.name, local)
+        programs.compare_trees(mount / home.name, local, holes=mounts.driver == "kernel")  # pyfuse3 has no SEEK_HOLE

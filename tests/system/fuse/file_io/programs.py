@@ -146,8 +146,8 @@ def _data_bytes(path: Path) -> int:
         return sum(end - start for start, end in data_ranges(file.fileno()))
 
 
-def compare_trees(ours: Path, local: Path) -> None:
-    """Assert that names, modes, sizes and bytes are the same, and that the mount has not filled the holes."""
+def compare_trees(ours: Path, local: Path, *, holes: bool) -> None:
+    """Assert that names, modes, sizes and bytes are the same and, with `holes`, that the mount has not filled any."""
     names = sorted(path.relative_to(local) for path in local.rglob("*"))
     assert sorted(path.relative_to(ours) for path in ours.rglob("*")) == names
     for name in names:
@@ -155,5 +155,6 @@ def compare_trees(ours: Path, local: Path) -> None:
         assert (ours / name).stat().st_mode == status.st_mode, name
         if stat.S_ISREG(status.st_mode):
             compare_file(ours / name, local / name, [(0, status.st_size + 1)])
+        if stat.S_ISREG(status.st_mode) and holes:
             # A local file system may call preallocated space a hole, but counts its blocks.
             assert _data_bytes(ours / name) <= max(_data_bytes(local / name), status.st_blocks * 512), name
