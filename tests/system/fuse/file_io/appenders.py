@@ -39,6 +39,7 @@ class Appender(NamedTuple):
         parts = split(self.skew, max(self.sizes), self.segments)
         pages = sum((address % PAGE + size + PAGE - 1) // PAGE for address, size in parts)  # a segment has at least one
         arguments = {"via": self.via, "flags": self.rw_flags, "pages": pages}
+        arguments["smallest_segment"] = parts[0][1]
         flags = bits(self.open_flags)
         return Situation("write", arguments, driver, flags, flags | os.O_APPEND * (self.appending == "setfl"))
 
@@ -98,10 +99,14 @@ def follow(path: Path, flags: str, via: str, ended: Path) -> bytes:
     return bytes(seen)
 
 
-def check_records(path: Path, appenders: list[Appender]) -> bytes:
+def check_records(path: Path, appenders: list[Appender], may_tear: bool) -> bytes:
     """Check that the file has each record whole, and in its writer's order. Return its contents."""
     contents = path.read_bytes()
     expect_equal("the size", len(contents), sum(sum(appender.sizes) for appender in appenders))
+    if may_tear:
+        written = b"".join(appender.record(number) for appender in appenders for number in range(len(appender.sizes)))
+        expect_equal("the sum of the bytes", sum(contents), sum(written), "written")
+        return contents
     counts = [0] * len(appenders)
     offset = 0
     while offset < len(contents):

@@ -49,6 +49,10 @@ class Situation:
         return self.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
 
     @property
+    def is_split_direct_write(self) -> bool:
+        return bool(self.status_flags & os.O_DIRECT) and self.arguments.get("pages", 0) > 256
+
+    @property
     def is_synchronous(self) -> bool:
         return self.has("RWF_DSYNC", "RWF_SYNC") or bool(self.status_flags & os.O_DSYNC)
 
@@ -65,6 +69,7 @@ class Remedy(enum.Enum):
     REFUSAL = enum.auto()  # if the mount fails with `error`, the step is left out locally, so it must have had no effect
     POSITION = enum.auto()  # the position on the mount is set to the local one
     OMISSION = enum.auto()  # the step is left out on both sides
+    MAY_TEAR = enum.auto()  # concurrent appends may mix, but no byte may be lost
     NO_UMASK = enum.auto()  # both calls are made with the umask 0
     NOT_CONCURRENTLY = enum.auto()  # mounts that append at the same time, without a lock, do not use this call
 
@@ -111,10 +116,10 @@ DIFFERENCES: Final = (
         Remedy.NOT_CONCURRENTLY,
     ),
     Difference(
-        "a synchronous append of over 256 pages or segments can be torn, if open had O_WRONLY and O_DIRECT",
-        "fuse_direct_io (fs/fuse/file.c) splits it without marking the last part, and fuse_direct_write_iter sends no fsync",
-        lambda now: now.bypasses_page_cache and now.is_synchronous and now.arguments.get("pages", 0) > 256,
-        Remedy.NOT_CONCURRENTLY,
+        "an O_DIRECT append of over 256 pages or segments can be torn, if it is synchronous or has segments under 512 bytes",
+        "fuse_direct_io (fs/fuse/file.c) splits it without marking the last part, and no fsync need follow",
+        lambda now: now.is_split_direct_write and (now.is_synchronous or now.arguments["smallest_segment"] < 512),
+        Remedy.MAY_TEAR,
     ),
     Difference(
         "with O_APPEND, RWF_NOAPPEND appends if its offset is the size that the file had before another open with O_TRUNC",
@@ -133,8 +138,8 @@ DIFFERENCES: Final = (
     Difference(
         "with pyfuse3, any append of over 256 pages or segments can be torn, if open had O_WRONLY and O_DIRECT",
         "pyfuse3 does not pass the flags of a WRITE on, so each may be synchronous",
-        lambda now: now.driver == "pyfuse3" and now.bypasses_page_cache and now.arguments.get("pages", 0) > 256,
-        Remedy.NOT_CONCURRENTLY,
+        lambda now: now.driver == "pyfuse3" and now.bypasses_page_cache and now.is_split_direct_write,
+        Remedy.MAY_TEAR,
     ),
     Difference(
         "with pyfuse3, the umask applies even below a default ACL",

@@ -19,6 +19,7 @@ from tests.kit import acl_text
 from tests.kit.real.cluster import Cluster
 from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender
 from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file, expect_equal
+from tests.system.fuse.file_io.differences import Remedy, needs
 from tests.system.fuse.file_io.steps import Step
 from tests.system.fuse.file_io.workers import Worker, drop_pairs, on_pair
 
@@ -202,6 +203,7 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
         )
         for _ in range(rng.choice([0, 1, 2, 2]))
     ]
+    may_tear = any(needs(Remedy.MAY_TEAR, each.situation(place.drivers[each.writer % 2])) for each in appenders)
     paths = [directory / "log" for directory in place.on]
     ended = place.local / "ended"
     try:
@@ -214,7 +216,7 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
             workers[appender.writer].result()
         ended.touch()
         followed = [workers[3 + number].result() for number in range(len(followers))]
-        contents = [workers[0].call(check_records, path, appenders) for path in paths]
+        contents = [workers[0].call(check_records, path, appenders, may_tear) for path in paths]
         expect_equal("the second mount's file", contents[1], contents[0], "on the first")
         for number, seen in enumerate(followed):
             expect_equal(f"follower {number} has read", seen, contents[0], "in the file")
