@@ -312,7 +312,9 @@ class Adapter(pyfuse3.Operations):
             if refusal.errno != errno.EPERM or not _may_be_touch(changes):
                 raise
             new_attr = await self._invoke("setattr", ino, changes._replace(valid=changes.valid | _BOTH_NOW), handle, caller)
-        if not fields.update_size:  # AFTER_PAGES in kernel/routes.py explains why truncations do not wait
+        if fields.update_size:
+            self._operations.io.note_resized(ino, new_attr.fields.size)
+        else:  # AFTER_PAGES in kernel/routes.py explains why truncations do not wait
             await self._wait_for_page_drop(new_attr.ino)
         return self._attributes(new_attr)
 
@@ -392,6 +394,7 @@ class Adapter(pyfuse3.Operations):
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
         self._totals.written_bytes += size
+        self._operations.io.note_extended(handle.ino, off + size)
         self.notifications.note_local_change(handle.ino)
         return size
 

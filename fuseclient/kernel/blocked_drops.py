@@ -1,9 +1,11 @@
 """Waits until the kernel has no stale page of a file, even if a request of this mount blocks the notification.
 
-The kernel drops pages in order, and blocks at each page that a request has locked. There are two such requests:
+The kernel drops pages in order, and blocks at each page that a request has locked. There are three such requests:
 
 - A READ may be waiting for the object store. Its pages hold no data yet. So the ranges around them are dropped separately, and
   the driver repeats the read on the new contents before it answers.
+- A WRITE keeps its last page locked if that page is incomplete, and so cannot be read. The WRITE may be waiting for an answer
+  that in turn waits for this drop, such as a reservation of quota. So the ranges around that page are dropped separately too.
 - A truncation keeps the kernel from writing the dirty pages of a memory mapping. The truncation may be waiting for another
   mount, which in turn waits for this mount to acknowledge the invalidation. To avoid that deadlock, the wait for the drop ends
   early. Programs on this mount may then read stale pages until the truncation has returned.
@@ -24,7 +26,7 @@ BLOCKED_S: Final = 0.25
 class Blockers(NamedTuple):
     """The unanswered requests that may block a drop of one file's pages.
 
-    `reads` has the offset and size, in bytes, of each READ that the driver will repeat.
+    `reads` has the offset and size, in bytes, of each READ that the driver will repeat, and of each WRITE's last byte.
     """
 
     reads: Sequence[tuple[int, int]] = ()

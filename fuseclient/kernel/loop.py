@@ -484,6 +484,10 @@ class KernelDriver:
             if request_ino == ino and route.opcode == Opcode.READ and attempt is not Attempt.REPEATED and not request.is_direct:
                 self._set_attempt(unique, Attempt.OUTDATED)
                 reads.append((request.offset, request.size))
+            elif request_ino == ino and route.opcode == Opcode.WRITE and _may_lock_page(request):
+                last_byte = request.offset + request.size - 1
+                self._notifier.drop_written(ino, last_byte, 1)  # in case the page was complete, and so is not locked
+                reads.append((last_byte, 1))
             elif request_ino == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
                 truncating = True
         return Blockers(reads, truncating)
@@ -652,6 +656,11 @@ class KernelDriver:
 def request_name(opcode: Opcode) -> str:
     """The request's name in statistics."""
     return _SAME_AS.get(opcode, opcode).name.lower()
+
+
+def _may_lock_page(request: codec.Write) -> bool:
+    """Whether the kernel may keep the last page of a WRITE locked until the answer (fuse_fill_write_pages)."""
+    return not (request.mode & os.O_DIRECT or request.write_flags & p.WRITE_CACHE)
 
 
 def _inodes_in_answer(route: Route, value: Any) -> Iterable[int]:

@@ -68,7 +68,10 @@ class DeviceChannel:
         self._fd = os.dup(fd)
 
     def send(self, message: bytes, *data: Buffer) -> None:
-        os.writev(self._fd, (message, *data))
+        if data:
+            os.writev(self._fd, (message, *data))
+        else:
+            os.write(self._fd, message)
 
     def has_requests(self) -> bool:
         poll = select.poll()

@@ -140,6 +140,7 @@ EXPIRE_ONLY: Final = 1 << 0
 SETXATTR_ACL_KILL_SGID: Final = 1 << 0
 LK_FLOCK: Final = 1 << 0
 IOCTL_32BIT: Final = 1 << 3
+FALLOC_FL_KEEP_SIZE: Final = 1 << 0  # from linux/falloc.h
 
 # statx: fields in the reply
 STATX_BASIC_STATS: Final = 0x7FF

@@ -23,7 +23,7 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.attr import Attr
+from keelfs.client.attr import Attr, size_of
 from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
@@ -451,7 +451,7 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
-        return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode)
+        return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
 
 
 #: The flags of WRITEs that clear set-id bits and capabilities. Write-back from a memory mapping (WRITE_CACHE) always clears
@@ -648,6 +648,8 @@ def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, a
     """Encode the reply to SETATTR. The kernel accepts its attributes even after a newer invalidation."""
     # The kernel is certain to replace its cached mode now. The encoder adds the inode again if it still has set-id bits.
     ctx.set_id.discard(attr.ino)
+    if r.valid & FATTR_SIZE:
+        ctx.operations.io.note_resized(ino, size_of(attr))
     return _attr(ctx, unique, ino, r, attr)
 
 
@@ -691,17 +693,24 @@ def _written(ctx: RouteContext, unique: int, ino: int, r: codec.Write, size: int
         # These are pages of a mapping. The kernel marks them as clean whatever size is returned, and msync(2) reports only
         # errors. So a short count would lose data silently.
         return replies.error(unique, errno.EDQUOT)
+    if not r.write_flags & p.WRITE_CACHE:
+        ctx.operations.io.note_extended(ino, r.offset + size)
     return replies.written(unique, size)
 
 
-def _allocated(ctx: RouteContext, unique: int, ino: int, r: object, value: None) -> Reply:
+def _allocated(ctx: RouteContext, unique: int, ino: int, r: codec.Fallocate, value: None) -> Reply:
     ctx.notifier.note_local_change(ino)
+    if not r.mode & p.FALLOC_FL_KEEP_SIZE:
+        ctx.operations.io.note_extended(ino, r.offset + r.length)
     return replies.done(unique)
 
 
 def _copied(reply: Callable[[int, int], bytes]) -> Encode:
     def encode(ctx: RouteContext, unique: int, ino: int, r: codec.CopyFileRange, count: int) -> Reply:
-        ctx.notifier.note_local_change(ctx.nodes.ino(r.nodeid_out))
+        target = ctx.nodes.ino(r.nodeid_out)
+        ctx.notifier.note_local_change(target)
+        if count:
+            ctx.operations.io.note_extended(target, r.offset_out + count)
         return reply(unique, count)
 
     return encode

@@ -252,13 +252,22 @@ class IoOperations(Protocol):
         """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them."""
 
     def write(
-        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None, pid: int = 0
     ) -> int | Awaitable[int]:
         """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything.
 
         `flags` are those of this write: O_APPEND, O_DSYNC, WRITE_MAY_BE_MAPPED, and O_DIRECT if it bypasses the page cache.
-        Without them, the flags of the open count.
+        Without them, the flags of the open count. `pid` is the writing thread, or 0.
         """
+
+    def note_extended(self, ino: int, end: int) -> None:
+        """Record that the kernel gets an answer after which its size is at least `end`.
+
+        Only the driver knows that, because a killed caller does not wait for the answer.
+        """
+
+    def note_resized(self, ino: int, size: int) -> None:
+        """Record that the kernel gets the answer to a truncation."""
 
     def forget_size(self, ino: int) -> None:
         """Record that the kernel has not got the answer to a request that may have changed the size."""

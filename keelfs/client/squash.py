@@ -116,9 +116,9 @@ class SquashedCalls(OperationsWrapper):
     # files
 
     def write(
-        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None, pid: int = 0
     ) -> int | Awaitable[int]:
-        return self._files.io.write(ino, fh, offset, data, True, flags)
+        return self._files.io.write(ino, fh, offset, data, True, flags, pid)
 
     # attributes
 

@@ -11,6 +11,7 @@ It must call `end`, or its flush would wait for that very request.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -21,9 +22,10 @@ from keelfs.client.operations import KernelFiles
 #: How much may be appended while a flush waits. These writes do not wait for buffer space, because only the flush can free it.
 #: The kernel may let several calls pass the barrier for 4 ms (RWSEM_WAIT_TIMEOUT), so this is far above the documented size.
 WAITING_BYTES_MAX: Final = 32 << 20
-#: How long a flush waits for a program that neither continues its call nor returns from it. That program may be waiting for
-#: the flush, for example through a page that a READ has locked.
+#: How long a flush waits for a program that neither continues its call nor returns from it.
 STALLED_S: Final = 5.0
+#: The same for the flush before a read. The READ has locked pages, for which the program's next call may be waiting.
+READER_STALLED_S: Final = 0.25
 
 
 class Appender(NamedTuple):
@@ -43,10 +45,11 @@ class AppendCall:
         self._closed: asyncio.Future[int] | None = None  # set while a flush waits; it gets the result of `close`
         self._wanted = asyncio.Event()  # likewise
         self._waiting_bytes = 0
+        self._stalled_s = math.inf  # the shortest timeout of the waiting flushes
         self._stalled = Alarm(self._on_stall)
 
-    async def close_at_end(self) -> int:
-        """Call `close` as soon as no call is half done, and return its result."""
+    async def close_at_end(self, stalled_s: float) -> int:
+        """Call `close` as soon as no call is half done, or one has stalled for `stalled_s`. Returns its result."""
         if self._closed is None:
             appender = self._appender
             barrier = None if appender is None else appender.kernel.start_barrier(appender.ino)
@@ -57,7 +60,10 @@ class AppendCall:
             barrier.add_done_callback(lambda _: self._on_barrier(closed))
             self._waiting_bytes = 0
             self._wanted.set()
-            self._stalled.set(STALLED_S)
+            self._stalled_s = math.inf
+        if stalled_s < self._stalled_s:
+            self._stalled_s = stalled_s
+            self._stalled.reset(stalled_s)
         return await asyncio.shield(self._closed)
 
     def before_append(self) -> None:
@@ -75,7 +81,7 @@ class AppendCall:
         if appender is None or (self._closed is not None and self._waiting_bytes > WAITING_BYTES_MAX):
             self.end()
         elif self._closed is not None:
-            self._stalled.reset(STALLED_S)
+            self._stalled.reset(self._stalled_s)
         self._appender = appender
         return waiting if waiting is None or appender is None else self._unless_wanted(waiting)
 
@@ -95,7 +101,7 @@ class AppendCall:
 
     def _on_stall(self) -> None:
         if self._appender is not None and self._appender.is_writing():  # the call is waiting for the metadata service
-            self._stalled.set(STALLED_S)
+            self._stalled.set(self._stalled_s)
         else:
             self.end()
 

@@ -16,7 +16,7 @@ from keelfs.objects.slices import ChunkMap
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
     from keelfs.client.data.append_call import Appender
-from keelfs.client.data.draft import DraftPiece
+    from keelfs.client.data.draft import DraftPiece
 
 
 class FileData(Protocol):

@@ -25,7 +25,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.append_call import Appender
+from keelfs.client.data.append_call import READER_STALLED_S, STALLED_S, Appender
 from keelfs.client.data.committed import CommittedData
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.draft import DraftPiece
@@ -265,7 +265,7 @@ class StoredFile:
     async def _flush_and_read(self, offset: int, size: int) -> Sequence[Buffer]:
         with_appends = False
         try:
-            await self.flush()
+            await self.flush(READER_STALLED_S)
         except FsError:
             if self._is_displaced:
                 raise
@@ -285,14 +285,14 @@ class StoredFile:
             start = extent.chunk * CHUNK_BYTES + extent.pos
             yield DraftPiece(start, start + extent.use, start, read)
 
-    async def flush(self) -> Attr | None:
+    async def flush(self, stalled_s: float = STALLED_S) -> Attr | None:
         small = self._small
         if small is not None and not small.data:
             return None
         if small is not None and (attr := self._commit_small(small)) is not None:
             return attr
         self._writer.dirty.committed_end = self._committed.size
-        return await self._writer.flush()
+        return await self._writer.flush(stalled_s)
 
     def _commit_small(self, small: SmallWrites) -> Attr | None:
         """Commit small writes locally; None if the commit would have to wait, or is refused."""

@@ -36,7 +36,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.blocks.memory import FileBudget
-from keelfs.client.data.append_call import AppendCall, Appender
+from keelfs.client.data.append_call import STALLED_S, AppendCall, Appender
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, UncopiedWrites
 from keelfs.client.data.uploader import Uploader, upload_failure
@@ -189,9 +189,9 @@ class Writer:
                 return waiting
         return self._wait_for_buffer() if self._budget.over else None
 
-    async def flush(self) -> Attr | None:
+    async def flush(self, stalled_s: float = STALLED_S) -> Attr | None:
         """Upload and commit all data that is dirty now. Returns the attributes of the last commit, if there was one."""
-        mark = self._close_extents() if self._call is None else await self._call.close_at_end()
+        mark = self._close_extents() if self._call is None else await self._call.close_at_end(stalled_s)
         extents = self.dirty.closed()
         if not extents:
             return None

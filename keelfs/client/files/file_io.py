@@ -19,6 +19,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Sequence
+from typing import Final
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
@@ -29,12 +30,12 @@ from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
-from keelfs.client.files.kernel_file import PAGE_BYTES, access_of, may_continue
+from keelfs.client.files.kernel_file import PAGE_BYTES, KernelFile, access_of
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_cache import OpenCacheEntry
-from keelfs.client.files.open_files import DIRECT_IO, Handle, OpenFile, flags_of
+from keelfs.client.files.open_files import DIRECT_IO, Asked, Handle, OpenFile, flags_of
 from keelfs.client.files.permission import access_mask_for, enforced_cred, flags_allow, keeps_set_id, may_open
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
@@ -47,9 +48,11 @@ from keelfs.client.operations import (
     Opened,
 )
 from keelfs.client.session.terms import Terms
-from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
+
+#: How often O_TRUNC tries to get between the appends of a busy writer.
+_BARRIERS_MAX: Final = 20
 
 
 class FileIo:
@@ -96,12 +99,16 @@ class FileIo:
                 # The watch comes first. During any other wait, an answer could replace the attributes without a comparison.
                 await self._ensure_watch(file, tick)
                 await self._require_open(attr, flags, caller)
-            shown = await result_of(file.shown(attr, is_change=True))
+            shown = await result_of(file.shown(attr, Asked.BY_WRITER))
         except BaseException:
             self._table.closed(file)
             raise
-        self._track_created(file, shown, flags)
-        return shown, self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr)
+        if response.existed:
+            self._track_new_size(file, opened.fh, caller.pid, is_certain=file.opens == 1)
+        else:
+            self._track_new_file(file, opened.fh)
+        return shown, opened
 
     async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
         """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
@@ -142,8 +149,9 @@ class FileIo:
         # class.
         if not flags & os.O_EXCL:
             file.data.parent = parent
-        self._track_created(file, attr, flags)
-        return attr, self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr)
+        self._track_new_file(file, opened.fh)
+        return attr, opened
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
@@ -154,7 +162,7 @@ class FileIo:
             if opened is not None:
                 return opened
         elif attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
-            self._track_size(self._files[ino], attr, flags)
+            self._track_size(self._files[ino], opened.fh, attr)
             return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
@@ -171,8 +179,10 @@ class FileIo:
             self._table.closed(file)
             raise
         opened = self._opened(file, flags, attr)
-        if flags & os.O_ACCMODE:
-            self._track_size(file, checked, flags)
+        if flags & os.O_TRUNC:
+            self._track_new_size(file, opened.fh, caller.pid, is_certain=True)
+        elif flags & os.O_ACCMODE:
+            self._track_size(file, opened.fh, checked)
         return opened
 
     async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
@@ -262,30 +272,29 @@ class FileIo:
         return Opened(self._handles.open_file(file, flags), keeps_pages, bool(flags & DIRECT_IO))
 
     def _bypasses_page_cache(self, flags: int, attr: Attr) -> bool:
-        """Return whether a new handle gets FOPEN_DIRECT_IO.
+        """Return whether a new handle gets FOPEN_DIRECT_IO (docs/internals/decisions/0102-appends.md).
 
-        Few do, because the kernel then ends asynchronous reads at an outdated size, and sends no fsync after synchronous
-        writes. The others rely on O_DIRECT alone.
+        The kernel then ends asynchronous reads at an outdated size, and sends no fsync after a synchronous write. So handles
+        that can read rely on O_DIRECT alone.
         """
-        if not flags & os.O_ACCMODE:
+        access = flags & os.O_ACCMODE
+        if access == os.O_RDONLY:
             return 0 < self.direct_read_bytes <= size_of(attr)
-        # If only the mount knows that writes are synchronous, it must store each WRITE. So an append must arrive in one.
-        stores_each_write = (self.sync or attr.inode_flags & SYNC_FL) and not (self.kernel_syncs or flags & os.O_DSYNC)
-        if flags & os.O_APPEND and stores_each_write:
-            return True
-        # This lets direct writes be short, and run in parallel.
-        return flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
+        if access == os.O_WRONLY and flags & os.O_DIRECT:
+            return True  # its writes can then be short, and run in parallel
+        if not flags & os.O_APPEND or flags & os.O_DSYNC or self.kernel_syncs:
+            return False
+        # An append then arrives in one WRITE. That is essential if the mount must store each WRITE, unknown to the kernel.
+        return access == os.O_WRONLY or self.sync or bool(attr.inode_flags & SYNC_FL)
 
-    def _track_size(self, file: OpenFile, checked: Attr | None, flags: int) -> None:
+    def _track_size(self, file: OpenFile, fh: int, checked: Attr | None) -> None:
         """Find the bounds of the kernel's size for a new writer, which may append at any time (kernel_file.py).
 
         `checked` are the cached attributes from before the open, which the kernel has got for its permission check.
         """
-        in_kernel = self._cache.kernel_file(file)
+        in_kernel = self._kernel_file_of(file, fh)
         if in_kernel is None:
             return
-        in_kernel.has_appenders |= bool(flags & os.O_APPEND)
-        in_kernel.access = in_kernel.access or access_of(file.attr)
         has_writers = file.opens - file.readers > 1
         if in_kernel.ceiling is None and checked is not None and not has_writers:
             in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
@@ -293,14 +302,29 @@ class FileIo:
         if file.opens == 1 or in_kernel.kernel.dropped(file.ino) is None:
             in_kernel.raise_size(file.size, has_writers=has_writers, has_queued_writes=file.queued_writes > 0)
 
-    def _track_created(self, file: OpenFile, attr: Attr, flags: int) -> None:
-        """Record the size in the answer to a create, which the kernel always accepts."""
+    def _track_new_size(self, file: OpenFile, fh: int, pid: int, *, is_certain: bool) -> None:
+        """Record an open that sets the kernel's size: one with O_TRUNC, or a create that has found the file.
+
+        `is_certain` is whether no append can restore the old size afterwards. O_TRUNC ensures that by locking the inode.
+        """
+        in_kernel = self._kernel_file_of(file, fh)
+        if in_kernel is not None:
+            in_kernel.note_opener(fh, pid)
+            if is_certain:
+                in_kernel.ceiling = file.size
+
+    def _track_new_file(self, file: OpenFile, fh: int) -> None:
+        in_kernel = self._kernel_file_of(file, fh)
+        if in_kernel is not None and file.opens == 1:
+            in_kernel.note_resized(0)
+
+    def _kernel_file_of(self, file: OpenFile, fh: int) -> KernelFile | None:
+        """Return the kernel's state of a file, and record the file's new handle in it."""
         in_kernel = self._cache.kernel_file(file)
-        if in_kernel is None:
-            return
-        in_kernel.has_appenders |= bool(flags & os.O_APPEND)
-        if file.opens == 1:
-            in_kernel.note_resized(size_of(attr))
+        if in_kernel is not None and flags_of(fh) & (os.O_APPEND | DIRECT_IO) == os.O_APPEND:
+            in_kernel.caches_appends = True
+            in_kernel.access = in_kernel.access or access_of(file.attr)
+        return in_kernel
 
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
@@ -352,7 +376,7 @@ class FileIo:
     # writing
 
     def write(
-        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None, pid: int = 0
     ) -> int | Awaitable[int]:
         """Write to a file. The fast path buffers the data immediately; `_write_slowly` handles all other cases."""
         if flags is None:
@@ -360,6 +384,7 @@ class FileIo:
         handle = self._handles.files.get(fh)
         if handle is not None:  # otherwise the handle predates a takeover, and the file must be reopened
             file, count = handle.file, len(data)
+            file.note_opened(fh, pid)
             append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)
             is_slow = (
                 # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
@@ -385,10 +410,7 @@ class FileIo:
                 except FsError:
                     self._drop_refused_pages(ino, offset, count, flags)
                     raise
-                if waiting is not None:
-                    return _answer_after(waiting, file, offset, count)
-                file.note_extended(offset + count)
-                return count
+                return count if waiting is None else _counted(waiting, count)
         return self._write_slowly(ino, fh, offset, bytes(data), kill_priv, flags)
 
     def _drop_refused_pages(self, ino: int, offset: int, length: int, flags: int) -> None:
@@ -421,11 +443,11 @@ class FileIo:
         """Put an append into the buffer. `offset` is the end of the file as the kernel knows it."""
         size, count, in_kernel = file.data.size, len(data), self._cache.kernel_file(file)
         appender = None
-        if in_kernel is not None and may_continue(offset, count, flags):
-            appender = Appender(in_kernel.kernel, file.ino, lambda: file.queued_writes > 0)
-        waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender)
         if in_kernel is not None:
-            in_kernel.note_append(offset, count, size)
+            in_kernel.note_append(offset, count, size, flags)
+            if in_kernel.may_continue:
+                appender = Appender(in_kernel.kernel, file.ino, lambda: file.queued_writes > 0)
+        waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender)
         if offset > size and self._cache.kernel is not None:  # the kernel's size will be beyond the end of the file
             self._cache.kernel.invalidate_inode(file.ino, data=True, old_size=offset + count)
         self._drop_appended(file, offset, count, flags)
@@ -462,7 +484,7 @@ class FileIo:
                 self._drop_refused_pages(ino, offset + count, len(data) - count, flags)
         if waiting is not None:
             await waiting
-        return await self._finish_write(handle, offset, count, flags)
+        return await self._finish_write(handle, count, flags)
 
     async def _accept(
         self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
@@ -497,9 +519,9 @@ class FileIo:
         handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
         if flags & os.O_APPEND:
             self._drop_appended(handle.file, offset, count, flags)
-        return await self._finish_write(handle, offset, count, flags)
+        return await self._finish_write(handle, count, flags)
 
-    async def _finish_write(self, handle: Handle, offset: int, count: int, flags: int) -> int:
+    async def _finish_write(self, handle: Handle, count: int, flags: int) -> int:
         """Store a synchronous write, and return its length."""
         file, ino = handle.file, handle.file.ino
         is_sync = (flags | handle.flags) & os.O_DSYNC or self.sync
@@ -514,8 +536,17 @@ class FileIo:
                 await settled
             if flags & os.O_DIRECT or self._cache.kernel is None:
                 await self._cache.visible(ino)
-        file.note_extended(offset + count)
         return count
+
+    def note_extended(self, ino: int, end: int) -> None:
+        file = self._files.get(ino)
+        if file is not None and file.in_kernel is not None:
+            file.in_kernel.note_extended(end, file.size)
+
+    def note_resized(self, ino: int, size: int) -> None:
+        file = self._files.get(ino)
+        if file is not None and file.in_kernel is not None:
+            file.in_kernel.note_resized(size)
 
     def forget_size(self, ino: int) -> None:
         file = self._files.get(ino)
@@ -532,32 +563,16 @@ class FileIo:
     async def _cut(self, file: OpenFile, flags: int, caller: Caller) -> Attr:
         """Truncate a file that is opened with O_TRUNC."""
         valid = FATTR_SIZE | FATTR_KILL_SUIDGID if flags & OPEN_KILL_PRIV else FATTR_SIZE
-        in_kernel = self._cache.kernel_file(file)
-        has_writers = file.opens - file.readers > 1
-        # Unlike other truncations, this one does not lock the inode. Do not cut an append in two.
-        if in_kernel is not None and has_writers and (barrier := in_kernel.kernel.start_barrier(file.ino)) is not None:
-            await asyncio.wait([barrier], timeout=STALLED_S)
-        old_floor = 0 if in_kernel is None else in_kernel.floor
-        attr = await self._resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)), 0)
-        if in_kernel is not None and (has_writers or file.opens - file.readers > 1):
-            in_kernel.note_emptied(old_floor)
-        elif in_kernel is not None:
-            in_kernel.note_resized(0)
-        return attr
+        await _wait_for_whole_append(file)
+        return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
 
     async def resize(self, file: OpenFile, change: pb.SetAttr, fh: int = 0) -> Attr:
-        """Apply a SetAttr that changes the size. `fh` is the handle of an ftruncate(2), or 0."""
-        attr = await self._resize(file, change, fh)
-        if file.in_kernel is not None:
-            file.in_kernel.note_resized(size_of(file.local(attr)))
-        return attr
-
-    async def _resize(self, file: OpenFile, change: pb.SetAttr, fh: int) -> Attr:
-        """Change the size of a file.
+        """Apply a SetAttr that changes the size. `fh` is the handle of an ftruncate(2), or 0.
 
         Dirty data beyond the new size is dropped, so that it need not be stored. The rest is stored first, so that no later
         commit sets the times back.
         """
+        file.note_opened(fh)
         if self.terms is not None:
             if self.terms.read_only or change.size != file.data.size:
                 raise self.terms.wrong_mode()
@@ -589,6 +604,7 @@ class FileIo:
     async def _fallocate(self, ino: int, fh: int, change: pb.Fallocate) -> None:
         """Repeat the request until the whole range is done: each one changes a limited number of chunks."""
         file = await self._table.current(ino, fh)
+        file.note_opened(fh)
         async with file.exclusive:
             self._handles.require_unfenced(fh)
             while True:
@@ -598,8 +614,6 @@ class FileIo:
                 change.offset += response.bytes_done
                 change.length -= response.bytes_done
         await self._finish_range(ino, fh)
-        if not change.mode & KEEP_SIZE:
-            file.note_extended(change.offset + change.length)
 
     async def _finish_range(self, ino: int, fh: int) -> None:
         """Wait until a change of a range is visible and, if the handle has O_SYNC or O_DSYNC, durable.
@@ -620,6 +634,7 @@ class FileIo:
         copies the bytes instead, so that it need not wait for the service.
         """
         source, target = await self._table.current(ino, fh), await self._table.current(ino2, fh2)
+        target.note_opened(fh2)
         if source is not target:
             await source.flush()
         kill_priv = not keeps_set_id(caller)
@@ -642,8 +657,6 @@ class FileIo:
         if count and not flags_of(fh) & os.O_NOATIME:
             self._times.note_implied_read_if_due(ino)
         await self._finish_range(ino2, fh2)
-        if count:
-            target.note_extended(offset2 + count)
         return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
@@ -707,6 +720,21 @@ def _needs_kernels_open(attr: Attr, flags: int, caller: Caller) -> bool:
     return flags & (os.O_TRUNC | OPEN_KILL_PRIV) == os.O_TRUNC and bool(mode & (stat.S_ISUID | stat.S_ISGID))
 
 
+async def _wait_for_whole_append(file: OpenFile) -> None:
+    """Wait until no append is half done, for a request that does not lock the inode. The next one may begin at any await."""
+    in_kernel = file.in_kernel
+    for _ in range(_BARRIERS_MAX):
+        if in_kernel is None or not (in_kernel.may_continue or file.busy):
+            return
+        if file.busy:
+            async with file.exclusive:
+                continue
+        barrier = in_kernel.kernel.start_barrier(file.ino)
+        if barrier is None:
+            return
+        await asyncio.wait([barrier], timeout=STALLED_S / _BARRIERS_MAX)
+
+
 def _is_at_end(file: OpenFile, offset: int) -> bool:
     """Return whether a write with O_APPEND is an append. With RWF_NOAPPEND, it is not at the kernel's end of the file."""
     return file.in_kernel is None or file.in_kernel.may_have_size(offset, file.data.size)
@@ -724,7 +752,6 @@ def _refusal_of_append(file: OpenFile, offset: int, length: int, flags: int) -> 
     return None
 
 
-async def _answer_after(waiting: Awaitable[None], file: OpenFile, offset: int, count: int) -> int:
+async def _counted(waiting: Awaitable[None], count: int) -> int:
     await waiting
-    file.note_extended(offset + count)
     return count

@@ -196,9 +196,10 @@ class FileTable:
         handle = self._handles.files.get(fh)
         if handle is None:
             return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        file = handle.file
+        file.note_opened(fh)
         if not handle.writable:
             return None
-        file = handle.file
         if handle.losses == file.losses and (not file.dirty or file.unlinked):
             return self._closing(file, handle)
         return self._publish_closed(file, handle)
@@ -244,6 +245,7 @@ class FileTable:
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
         if handle is not None:
+            handle.file.note_opened(fh)
             handle.file.readers -= handle.is_reader
             self.closed(handle.file)
 

@@ -15,17 +15,18 @@ import asyncio
 import mmap
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.client.attr import Attr
 from keelfs.client.operations import KernelFiles
 
 PAGE_BYTES: Final = mmap.PAGESIZE
-#: The kernel splits a direct write after 256 pages or segments, and O_DIRECT needs at least 512 bytes in each.
-_DIRECT_PART_MIN_BYTES: Final = 256 * 512
-#: How long an answer waits for a running append. It may be waiting for itself, because lseek(2) locks the inode too.
+#: The kernel splits a direct write after 256 pages, of which the first may be partial.
+_DIRECT_PART_MIN_BYTES: Final = 255 * 4096
+#: How long an answer waits for a running append, and how long if it may be waiting for its own caller.
 _BARRIER_S: Final = 0.1
+_OWN_LOCK_S: Final = 0.01
 _DROP_S: Final = 5.0
 
 
@@ -37,18 +38,24 @@ class KernelFile:
     ino: int
     floor: int = 0
     ceiling: int | None = None  # None if unknown
-    gap: range = range(0)  # sizes within the bounds that the kernel cannot have
+    #: The handles of opens that may still set the kernel's size, and their threads. The kernel does that for O_TRUNC, and with
+    #: the answer to a create, whenever the thread wakes up. Until then, the size can be anything.
+    openers: dict[int, int] = field(default_factory=dict)
     is_too_large: bool = False  # a lock is held, but the size could not be lowered
-    has_appenders: bool = False
+    can_lower: bool = True
+    caches_appends: bool = False  # the file has had an appender that uses the page cache
     raised: int = 0  # the last size from `raise_between_appends`
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
+    may_continue: bool = False  # that append's system call may have more parts
 
     def may_have_size(self, offset: int, size: int) -> bool:
         """Return whether `offset` can be the kernel's size. `size` is the file's size on this mount."""
+        if self.openers:
+            return True
         if offset <= size:
             return offset >= self.floor
-        return offset not in self.gap and (self.ceiling is None or offset <= self.ceiling)
+        return self.ceiling is None or offset <= self.ceiling
 
     def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
@@ -65,52 +72,60 @@ class KernelFile:
         self.note_size(size)
         self._allow(size)
 
-    def note_append(self, offset: int, length: int, size: int) -> None:
+    def note_append(self, offset: int, length: int, size: int, flags: int) -> None:
         """Record an append that found the file at `size`."""
         if offset == size:
             self.ceiling = size
             self.is_too_large = False
-        self.has_appenders = True
+        self.caches_appends |= not flags & os.O_DIRECT
         self.appended_end = offset + length
+        self.may_continue = _may_continue(offset, length, flags)
         self._allow(self.appended_end)
 
     def note_extended(self, end: int, size: int) -> None:
         """Record an answer after which the kernel's size is at least `end`. `size` is the file's size on this mount."""
-        if self.floor < end <= size:
-            self.floor = end
+        if end <= size:
+            self._raise_floor(end)
         self._allow(end)
 
     def note_resized(self, size: int) -> None:
         """Record a size that the kernel is certain to take, while no write is in progress."""
-        self.floor = self.ceiling = self.raised = size
+        self.floor, self.ceiling, self.raised = 0, size, 0
         self.is_too_large = False
-        self.gap = range(0)
+        self._raise_floor(size)
 
-    def note_emptied(self, old_floor: int) -> None:
-        """Record an O_TRUNC beside other writers. It does not lock the inode, so an append may still use the old size."""
-        self.floor = 0
-        self.gap = range(1, old_floor)
+    def note_opener(self, fh: int, pid: int) -> None:
+        self.openers[fh] = pid
+        self.floor = self.raised = 0
+
+    def note_opened(self, fh: int, pid: int = 0) -> None:
+        """Record a request that proves the end of an open: one through its handle, or a write by its thread."""
+        self.openers = {other: thread for other, thread in self.openers.items() if other != fh and (thread != pid or not pid)}
 
     def forget_size(self) -> None:
-        self.floor, self.ceiling, self.gap = 0, None, range(0)
+        self.floor, self.ceiling = 0, None
+
+    def _raise_floor(self, size: int) -> None:
+        if size > self.floor and not self.openers:
+            self.floor = size
 
     def _allow(self, size: int) -> None:
         if self.ceiling is not None and size > self.ceiling:
             self.ceiling = size
-        if size in self.gap:
-            self.gap = range(size + 1, self.gap.stop)
-        elif size >= self.gap.stop > 0:
-            self.gap = range(0)
 
     def raise_size(self, size: int, *, has_writers: bool, has_queued_writes: bool) -> None:
-        """Raise the kernel's size to `size`, and the floor too, unless a pending append may have used the old size.
+        """Raise the kernel's size to `size`, and the floor too, unless a running call may still use or restore the old size.
 
         `has_writers` is whether another handle can write, and `has_queued_writes` whether a WRITE waits to enter the buffer.
         """
-        if size <= self.floor or not self._store(size) or has_queued_writes:
+        if size <= self.floor:
+            return
+        # The kernel takes the size in the answer to a SETATTR or LINK, however old it is. These calls lock the inode.
+        was_unlocked = self.kernel.start_barrier(self.ino) is None
+        if not self._store(size) or not was_unlocked or has_queued_writes:
             return
         if not has_writers or self._has_no_writes():
-            self.floor = size
+            self._raise_floor(size)
 
     def _store(self, size: int) -> bool:
         self.note_sent(size)
@@ -126,12 +141,13 @@ class KernelFile:
         """
         return self.kernel.start_barrier(self.ino) is None and not self.kernel.has_unread_requests()
 
-    async def raise_between_appends(self, size: Callable[[], int]) -> None:
+    async def raise_between_appends(self, size: Callable[[], int], *, may_hold_lock: bool) -> None:
         """Raise the kernel's size to `size()`, and wait for an append that may have used the old size.
 
         Such an append copies its data into pages that now lie within the file, where they hide what another mount has appended.
         The mount drops them only when it gets the WRITE. If the answer to a GETATTR raised the size, its reader could run
         before that. The window is wide, because the kernel sends a GETXATTR after it has chosen the offset (kiocb_modified).
+        With `may_hold_lock`, the GETATTR may come from lseek(2), which would wait for itself.
         """
         if (dropped := self.kernel.dropped(self.ino)) is not None:
             await asyncio.wait([dropped], timeout=_DROP_S)
@@ -139,7 +155,7 @@ class KernelFile:
                 return
         new_size = size()
         if self._store(new_size) and (barrier := self.kernel.start_barrier(self.ino)) is not None:
-            await asyncio.wait([barrier], timeout=_BARRIER_S)
+            await asyncio.wait([barrier], timeout=_OWN_LOCK_S if may_hold_lock else _BARRIER_S)
         self.raised = new_size
 
     async def lower_size(self, size: int) -> bool:
@@ -147,12 +163,13 @@ class KernelFile:
         ceiling = self.ceiling
         if ceiling is None or ceiling <= size:
             return True
-        kernel_size = await self.kernel.reload_size(self.ino)
+        kernel_size = await self.kernel.reload_size(self.ino) if self.can_lower else None
+        self.can_lower = kernel_size is not None
         # A write that has run meanwhile may have raised the size again.
-        if kernel_size == size and self._has_no_writes() and self.ceiling == ceiling:
+        if kernel_size == size and self._has_no_writes() and self.ceiling == ceiling and not self.openers:
             self.ceiling = size
             self.kernel.forget_old_size(self.ino)
-        return kernel_size is not None
+        return self.can_lower
 
 
 def access_of(attr: Attr) -> tuple[int, int, int]:
@@ -160,7 +177,7 @@ def access_of(attr: Attr) -> tuple[int, int, int]:
     return fields.mode, fields.uid, fields.gid
 
 
-def may_continue(offset: int, length: int, flags: int) -> bool:
+def _may_continue(offset: int, length: int, flags: int) -> bool:
     """Return whether another WRITE of the same system call may follow this one.
 
     A write through the page cache is split at the end of a page (fuse_fill_write_pages).

@@ -152,6 +152,8 @@ class Locks:
 
         If the owner already holds one, store dirty data first, because the request may downgrade that lock.
         """
+        if (file := self._cache.files.get(key.ino)) is not None:
+            file.note_opened(fh)
         await self._wait_for_releases(key.ino)
         if key in self._held:
             await self._store(key.ino, fh)
@@ -175,10 +177,11 @@ class Locks:
         finally:
             self._pending.remove(pending)
             self._update_log(key)
-        if not attr:
-            tick = self._cache.attrs.tick
-            attr = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=key.ino)))).attr)
-        await self._catch_up(attr, tick)
+        catching_up = asyncio.ensure_future(self._catch_up(key.ino, attr, tick))
+        try:
+            await asyncio.shield(catching_up)
+        except asyncio.CancelledError:
+            await catching_up  # the lock is held, so a signal must not cause EINTR
 
     def adopt(self, key: Key, fh: int) -> None:
         """Record that the owner holds a lock through this handle."""
@@ -232,8 +235,11 @@ class Locks:
             raise FsError(errno.EINTR)
         return response
 
-    async def _catch_up(self, raw: bytes, tick: int) -> None:
+    async def _catch_up(self, ino: int, raw: bytes, tick: int) -> None:
         """Update this mount's and the kernel's caches of the file, so that they are at least as new as the lock's grant."""
+        if not raw:  # the grant was pushed, without attributes
+            tick = self._cache.attrs.tick
+            raw = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr)
         attr = self._cache.learn(raw, tick)
         version = data_version_of(attr)
         kernel, pages = self._cache.kernel, self._cache.pages
@@ -243,7 +249,7 @@ class Locks:
             pages.put(attr.ino, version)
             kernel.invalidate_inode(attr.ino, data=True)
         # A lock can protect other files too, so update all that have writers. Errors are left to their next writes.
-        written = [file for file in self._cache.files.values() if file.opens > file.readers and file.ino != attr.ino]
+        written = [file for file in self._cache.files.values() if file.opens > file.readers and file.ino != ino]
         await asyncio.gather(*(self._cache.watch_file(file.ino) for file in written if file.stale), return_exceptions=True)
         await self._wait_for_kernel(kernel, attr.ino)
         for file in written:

@@ -11,6 +11,7 @@ number holds the relevant open flags (`_FLAGS`), the rest is a counter.
 from __future__ import annotations
 
 import asyncio
+import enum
 import errno
 import itertools
 import os
@@ -33,6 +34,14 @@ DIRECT_IO: Final = 1 << 29
 #: Flags of open(2), and their bits.
 _FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16), (DIRECT_IO, 32), (os.O_NOATIME, 128))
 _FLAG_BITS: Final = 8
+
+
+class Asked(enum.Enum):
+    """The kind of call that gets a file's attributes."""
+
+    BY_NAME = enum.auto()  # a lookup, or stat(2)
+    BY_HANDLE = enum.auto()  # a read or lseek(2)
+    BY_WRITER = enum.auto()  # a change, or a handle that cannot read
 
 
 @dataclass(slots=True, eq=False)
@@ -138,27 +147,26 @@ class OpenFile:
             if self.in_kernel is not None:
                 self.in_kernel.note_size(self.size)
 
-    def shown(self, attr: Attr, *, is_change: bool = False) -> Attr | Awaitable[Attr]:
-        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt.
-
-        `is_change` is true for the answer to a change, which cannot coincide with a write.
-        """
-        if self.is_size_in_doubt or (not is_change and self._exposes_appends(attr)):
-            return self._show_later(attr, is_change=is_change)
+    def shown(self, attr: Attr, asked: Asked = Asked.BY_NAME) -> Attr | Awaitable[Attr]:
+        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt."""
+        if self.is_size_in_doubt or self._exposes_appends(attr, asked):
+            return self._show_later(attr, asked)
         return self.local(attr)
 
-    async def _show_later(self, attr: Attr, *, is_change: bool) -> Attr:
+    async def _show_later(self, attr: Attr, asked: Asked) -> Attr:
         await self.resolve_size()
-        exposes_appends = not is_change and self._exposes_appends(attr)
+        exposes_appends = self._exposes_appends(attr, asked)
         shown = self.local(attr)
         if exposes_appends and self.in_kernel is not None:
-            await self.in_kernel.raise_between_appends(lambda: self.size)
+            await self.in_kernel.raise_between_appends(lambda: self.size, may_hold_lock=asked is Asked.BY_HANDLE)
         return shown
 
-    def _exposes_appends(self, attr: Attr) -> bool:
+    def _exposes_appends(self, attr: Attr, asked: Asked = Asked.BY_NAME) -> bool:
         """Return whether these attributes could let a reader see a running append (KernelFile.raise_between_appends)."""
         in_kernel = self.in_kernel
-        if in_kernel is None or not (in_kernel.has_appenders and self.is_read and self.opens > self.readers):
+        if in_kernel is None or asked is Asked.BY_WRITER:
+            return False
+        if not (in_kernel.caches_appends and self.is_read and self.opens > self.readers):
             return False
         # Raising the size makes the kernel ignore the answer, which must not happen to a new mode or owner.
         return self.size > max(in_kernel.floor, in_kernel.raised) and access_of(attr) == in_kernel.access
@@ -207,10 +215,10 @@ class OpenFile:
             merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
 
-    def note_extended(self, end: int) -> None:
-        """Record an answer after which the kernel's size is at least `end`."""
-        if self.in_kernel is not None:
-            self.in_kernel.note_extended(end, self.size)
+    def note_opened(self, fh: int, pid: int = 0) -> None:
+        """See KernelFile.note_opened."""
+        if self.in_kernel is not None and self.in_kernel.openers:
+            self.in_kernel.note_opened(fh, pid)
 
     def end_call(self) -> None:
         """See FileData.end_call."""

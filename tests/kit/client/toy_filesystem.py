@@ -303,7 +303,9 @@ class ToyFilesystem:
         await self.hang()
         return [bytes(node.data[offset : offset + size])]
 
-    def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None) -> int:
+    def write(
+        self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None, pid: int = 0
+    ) -> int:
         node = self.node(ino)
         end = offset + len(data)
         if not self.null_io:
@@ -315,6 +317,12 @@ class ToyFilesystem:
             node.mode &= ~0o6000
         self.touch(node)
         return len(data)
+
+    def note_extended(self, ino: int, end: int) -> None:
+        pass
+
+    def note_resized(self, ino: int, size: int) -> None:
+        pass
 
     def forget_size(self, ino: int) -> None:
         pass

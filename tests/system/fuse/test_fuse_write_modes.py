@@ -10,6 +10,9 @@ import errno
 import fcntl
 import mmap
 import os
+import re
+import signal
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,9 +21,12 @@ from typing import Final
 
 import pytest
 
+from keelfs.base.errors import ignoring
 from tests.kit.async_io import aio, io_uring
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.inode_flags import APPEND, SYNC, set_flags
+from tests.kit.waiting import let_pass
 
 RWF_NOAPPEND: Final = 0x20
 PAGE: Final = mmap.PAGESIZE
@@ -70,6 +76,13 @@ def append(path: Path, data: bytes) -> None:
         file.write(data)
 
 
+def write_at(fd: int, data: bytes, offset: int) -> bool:
+    """Write with RWF_NOAPPEND. Returns False before Linux 6.9, which lacks that flag."""
+    with ignoring(errno.EOPNOTSUPP, of=OSError):
+        return os.pwritev(fd, [data], offset, RWF_NOAPPEND) == len(data)
+    return False
+
+
 # --- one mount
 
 
@@ -107,13 +120,18 @@ def test_a_search_for_holes_finds_what_a_mapping_has_stored(paths: tuple[Path, P
 def test_rwf_noappend_writes_at_its_offset(paths: tuple[Path, Path], opened: Opener, offset: int, contents: bytes) -> None:
     paths[1].write_bytes(b"abc")
     fd = opened(paths[0], os.O_WRONLY | os.O_APPEND)
-    try:
-        os.pwritev(fd, [b"X"], offset, RWF_NOAPPEND)
-    except OSError as error:
-        assert error.errno == errno.EOPNOTSUPP  # noqa: PT017  # before Linux 6.9
-        return
-    os.write(fd, b"!")
-    assert paths[0].read_bytes() == contents
+    if write_at(fd, b"X", offset):
+        os.write(fd, b"!")
+        assert paths[0].read_bytes() == contents
+
+
+def test_rwf_noappend_is_recognized_after_the_same_thread_has_used_o_trunc(paths: tuple[Path, Path], opened: Opener) -> None:
+    """The thread's write proves that the open has returned, and so that the kernel has the new size."""
+    fd = opened(paths[0], os.O_WRONLY | os.O_APPEND)
+    os.write(fd, b"old")
+    opened(paths[0], os.O_WRONLY | os.O_TRUNC)
+    if write_at(fd, b"X", 3):
+        assert paths[0].read_bytes() == b"\0\0\0X"
 
 
 @pytest.mark.full
@@ -258,7 +276,7 @@ def test_synchronous_appends_of_two_mounts_stay_whole(
 def test_appends_stay_whole_while_other_descriptors_flush(paths: tuple[Path, Path], opened: Opener) -> None:
     """Each close stores the file's data. It does not lock the inode, so it can come between the parts of an append."""
     lines = [letter * 2999 + b"\n" for letter in (b"a", b"b")]
-    fds = [opened(path, os.O_WRONLY | os.O_APPEND) for path in paths]
+    fds = [opened(path, os.O_RDWR | os.O_APPEND) for path in paths]
     with ThreadPoolExecutor(4) as pool:
         writers = [
             pool.submit(lambda fd, line: [os.write(fd, line) for _ in range(500)], *each)
@@ -273,3 +291,111 @@ def test_appends_stay_whole_while_other_descriptors_flush(paths: tuple[Path, Pat
     for fd in fds:
         os.fsync(fd)
     assert sorted(line in lines for line in paths[0].read_bytes().splitlines(keepends=True)) == [True] * 1000
+
+
+def test_a_synchronous_append_from_memory_that_is_not_resident_stays_whole(paths: tuple[Path, Path], opened: Opener) -> None:
+    """The newest kernels split a write wherever its source faults."""
+    lines = [letter * 89_999 + b"\n" for letter in (b"a", b"b")]
+
+    def write(path: Path, line: bytes) -> None:
+        fd = opened(path, os.O_RDWR | os.O_APPEND | os.O_DSYNC)
+        with open(os.memfd_create("line"), "wb", buffering=0) as source:
+            source.write(line)
+            for _ in range(10):
+                with mmap.mmap(source.fileno(), 0) as unmapped:
+                    os.write(fd, unmapped)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(write, paths, lines))
+    assert [line in lines for line in paths[0].read_bytes().splitlines(keepends=True)] == [True] * 20
+
+
+# --- appends beside calls that set the kernel's size
+
+#: Each call gets the file's paths on both mounts. Those that truncate leave only the later lines.
+DISTURBANCES: Final[dict[str, Callable[[Path, Path], object]]] = {
+    "chmod": lambda here, there: here.chmod(0o644),
+    "stat": lambda here, there: here.stat(),
+    "read": lambda here, there: here.read_bytes(),
+    "truncate": lambda here, there: os.truncate(here, 0),
+    "O_TRUNC": lambda here, there: here.write_bytes(b""),
+    "O_TRUNC elsewhere": lambda here, there: there.write_bytes(b""),
+}
+
+
+@pytest.mark.full
+@pytest.mark.budget(full_s=3)
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["O_WRONLY", "O_RDWR"])
+@pytest.mark.parametrize("disturbance", DISTURBANCES)
+def test_no_append_is_taken_for_rwf_noappend(paths: tuple[Path, Path], budget: Budget, disturbance: str, access: int) -> None:
+    """The kernel takes some sizes however late they are. An append at such a size must still overwrite nothing."""
+    is_over = threading.Event()
+
+    def log(writer: int) -> int:
+        """Writers 0 and 1 use the first mount. Only writer 0 keeps the file open."""
+        number = 0
+        while not is_over.is_set():
+            with open(os.open(paths[writer // 2], access | os.O_APPEND), "wb", buffering=0) as file:
+                for _ in range(1 if writer else 1000):
+                    file.write(b"%d %d %s\n" % (writer, number, b"x" * (number % 3 * 700)))
+                    number += 1
+                    let_pass(0.001, "paces the writer")
+                    if is_over.is_set():
+                        break
+        return number
+
+    truncates = "trunc" in disturbance.lower()
+    with ThreadPoolExecutor(3) as pool:
+        writers = [pool.submit(log, writer) for writer in range(3)]
+        try:
+            for _ in budget.seeds():
+                DISTURBANCES[disturbance](*paths)
+                if truncates:
+                    let_pass(0.02, "lets the file fill")
+                    check_lines(read_once(paths[1]).rpartition(b"\n")[0])
+        finally:
+            is_over.set()
+    counts = [writer.result() for writer in writers]
+    numbers = check_lines(paths[1].read_bytes())
+    assert truncates or numbers == {writer: list(range(count)) for writer, count in enumerate(counts)}
+
+
+def read_once(path: Path) -> bytes:
+    """Read what a file has now, without following its writers."""
+    with open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
+        return file.read(MIB)
+
+
+def check_lines(contents: bytes) -> dict[int, list[int]]:
+    """Check that each line is whole, and that no writer's lines have gaps. Returns the line numbers by writer."""
+    numbers: dict[int, list[int]] = {}
+    for line in contents.splitlines():
+        match = re.fullmatch(rb"(\d) (\d+) (x*)", line)
+        assert match is not None, line[:50]
+        assert len(match[3]) == int(match[2]) % 3 * 700, line[:50]
+        numbers.setdefault(int(match[1]), []).append(int(match[2]))
+    for own in numbers.values():
+        assert own == list(range(own[0], own[0] + len(own)))
+    return numbers
+
+
+@pytest.mark.full
+def test_a_signal_does_not_interrupt_a_lock_that_is_already_held(paths: tuple[Path, Path], opened: Opener) -> None:
+    """After a truncation elsewhere, the mount takes long to correct the kernel's size."""
+    fd, other = opened(paths[0], os.O_WRONLY | os.O_APPEND), opened(paths[1], os.O_WRONLY)
+    previous = signal.signal(signal.SIGUSR1, lambda *_: None)
+    try:
+        for delay_s in (0.002, 0.005, 0.01, 0.02):
+            os.write(fd, b"a long record")
+            os.fsync(fd)
+            os.ftruncate(other, 0)
+            timer = threading.Timer(delay_s, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+            timer.start()
+            is_held = ctypes.CDLL(None).flock(fd, fcntl.LOCK_EX) == 0  # Python's flock would retry
+            timer.join()
+            if not is_held:
+                fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(other, fcntl.LOCK_UN)
+            fcntl.flock(fd, fcntl.LOCK_UN)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)

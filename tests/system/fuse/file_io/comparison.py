@@ -106,7 +106,7 @@ class Pair:
         self.confirmed: dict[str, list[Range]] = {}
         self._open_flags: dict[int, int] = {}
         self._observers: dict[str, int] = {}  # a readable descriptor of each local file
-        self._sizes_before_o_trunc: dict[str, list[int]] = {}
+        self._unused_truncating: set[int] = set()  # the slots that were opened with O_TRUNC, until a write through them
         self._dirty: set[str] = set()
         self._stored_by_mapping: set[str] = set()
         self._lock = ""
@@ -229,7 +229,10 @@ class Pair:
             fcntl.fcntl(self.ours.fds[arguments["fd"]].number, fcntl.F_GETFL),
             size,
             self.local.position(arguments["fd"]),
-            tuple(self._sizes_before_o_trunc.get(name, ())),
+            any(
+                self.local.fds[slot].name == name
+                for slot in self._unused_truncating & self.local.fds.keys() - {arguments["fd"]}
+            ),
         )
 
     def _is_undefined(self, now: Situation) -> bool:
@@ -293,8 +296,12 @@ class Pair:
             opened = self.local.fds[arguments["slot"]]
             if opened.name not in self._observers:
                 self._observers[opened.name] = os.open(f"/proc/self/fd/{opened.number}", os.O_RDONLY)
-        if now.has("O_TRUNC") and now.size:
-            self._sizes_before_o_trunc.setdefault(name, []).append(now.size)
+        if now.call in ("open", "dup"):
+            self._unused_truncating.discard(arguments["slot"])
+        if now.call == "close" or (now.call == "write" and result):
+            self._unused_truncating.discard(arguments["fd"])
+        if now.has("O_TRUNC"):
+            self._unused_truncating.add(arguments["slot"])
         if now.call == "dup":
             self._open_flags[arguments["slot"]] = now.open_flags
         if (size := self._size(name)) != now.size:

@@ -23,7 +23,7 @@ class Situation:
     status_flags: int = 0  # and now
     size: int = 0
     position: int = 0
-    sizes_before_o_trunc: tuple[int, ...] = ()  # the sizes from which this process has emptied the file with O_TRUNC
+    follows_unused_open: bool = False  # another descriptor of the file was opened with O_TRUNC, and has not written yet
 
     @property
     def via(self) -> str:
@@ -34,23 +34,19 @@ class Situation:
         return not set(flags).isdisjoint(self.arguments.get("flags", "").split("|"))
 
     @property
-    def offset(self) -> int:
-        """The offset that the call names, or else the file position."""
-        offset: int | None = self.arguments.get("offset")
-        return self.position if offset is None else offset
-
-    @property
     def uses_position_in_io_uring(self) -> bool:
         return self.via == "io_uring" and self.call != "sync" and "offset" not in self.arguments
 
     @property
     def bypasses_page_cache(self) -> bool:
         """Whether the mount has opened the descriptor with FOPEN_DIRECT_IO."""
-        return self.open_flags & (os.O_ACCMODE | os.O_DIRECT) == os.O_WRONLY | os.O_DIRECT
+        if self.open_flags & os.O_ACCMODE != os.O_WRONLY:
+            return False
+        return bool(self.open_flags & os.O_DIRECT) or self.open_flags & (os.O_APPEND | os.O_DSYNC) == os.O_APPEND
 
     @property
     def is_split_direct_write(self) -> bool:
-        return bool(self.status_flags & os.O_DIRECT) and self.arguments.get("pages", 0) > 256
+        return (self.bypasses_page_cache or bool(self.status_flags & os.O_DIRECT)) and self.arguments.get("pages", 0) > 256
 
     @property
     def is_synchronous(self) -> bool:
@@ -104,7 +100,7 @@ DIFFERENCES: Final = (
         Remedy.POSITION,
     ),
     Difference(
-        "nor does it on a descriptor that was opened with O_WRONLY and O_DIRECT, after F_SETFL has cleared O_DIRECT",
+        "nor does it on an uncached descriptor",
         "fuse_direct_write_iter (fs/fuse/file.c) leaves the position to fuse_direct_IO, which does not store it",
         lambda now: now.uses_position_in_io_uring and now.bypasses_page_cache,
         Remedy.POSITION,
@@ -116,15 +112,15 @@ DIFFERENCES: Final = (
         Remedy.NOT_CONCURRENTLY,
     ),
     Difference(
-        "an O_DIRECT append of over 256 pages or segments can be torn, if it is synchronous or has segments under 512 bytes",
+        "a direct append of over 256 pages or segments can be torn, if it is synchronous or has segments under 512 bytes",
         "fuse_direct_io (fs/fuse/file.c) splits it without marking the last part, and no fsync need follow",
         lambda now: now.is_split_direct_write and (now.is_synchronous or now.arguments["smallest_segment"] < 512),
         Remedy.MAY_TEAR,
     ),
     Difference(
-        "with O_APPEND, RWF_NOAPPEND appends if its offset is the size that the file had before another open with O_TRUNC",
-        "fuse_write_flags (fs/fuse/file.c) does not pass the flag on, and fuse_open truncates while an append may be running",
-        lambda now: now.has("RWF_NOAPPEND") and now.status_flags & os.O_APPEND and now.offset in now.sizes_before_o_trunc,
+        "with O_APPEND, RWF_NOAPPEND appends while another descriptor that was opened with O_TRUNC is unused",
+        "fuse_write_flags (fs/fuse/file.c) does not pass the flag on, and fuse_open does not say when it has truncated",
+        lambda now: now.has("RWF_NOAPPEND") and now.status_flags & os.O_APPEND and now.follows_unused_open,
         Remedy.OMISSION,
     ),
     # The library pyfuse3 forces the rest.
@@ -136,10 +132,16 @@ DIFFERENCES: Final = (
         "ENOTSUP",
     ),
     Difference(
-        "with pyfuse3, any append of over 256 pages or segments can be torn, if open had O_WRONLY and O_DIRECT",
+        "with pyfuse3, any append of over 256 pages or segments on an uncached descriptor can be torn",
         "pyfuse3 does not pass the flags of a WRITE on, so each may be synchronous",
         lambda now: now.driver == "pyfuse3" and now.bypasses_page_cache and now.is_split_direct_write,
         Remedy.MAY_TEAR,
+    ),
+    Difference(
+        "with pyfuse3, a write after F_SETFL has cleared O_APPEND is like one with RWF_NOAPPEND",
+        "pyfuse3 does not pass the flags of a WRITE on",
+        lambda now: now.driver == "pyfuse3" and now.open_flags & os.O_APPEND and now.follows_unused_open and not now.appends,
+        Remedy.OMISSION,
     ),
     Difference(
         "with pyfuse3, the umask applies even below a default ACL",

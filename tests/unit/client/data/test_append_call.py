@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import pytest
-
-from keelfs.client.data import append_call
 from keelfs.client.data.append_call import WAITING_BYTES_MAX, AppendCall, Appender
 from tests.kit.waiting import let_pass_async
 
@@ -34,8 +31,8 @@ class World:
         appender = Appender(self, 1, lambda: self.is_writing) if may_continue else None
         return self.call.after_append(length, appender, waiting)
 
-    async def waiting_flush(self) -> asyncio.Task[int]:
-        flush = asyncio.create_task(self.call.close_at_end())
+    async def waiting_flush(self, stalled_s: float = 1000) -> asyncio.Task[int]:
+        flush = asyncio.create_task(self.call.close_at_end(stalled_s))
         await asyncio.sleep(0)
         assert not flush.done()
         return flush
@@ -45,7 +42,7 @@ async def test_a_flush_does_not_wait_if_the_call_has_ended() -> None:
     world = World()
     world.append(10)
     world.is_locked = False
-    assert await world.call.close_at_end() == 10
+    assert await world.call.close_at_end(1000) == 10
 
 
 async def test_a_flush_waits_for_the_last_part() -> None:
@@ -89,12 +86,12 @@ async def test_a_write_stops_waiting_for_buffer_space_when_a_flush_waits_for_its
     assert await flush == 11 + WAITING_BYTES_MAX
 
 
-async def test_a_flush_gives_up_on_a_stalled_program_but_not_on_a_slow_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(append_call, "STALLED_S", 0.001)
+async def test_a_flush_gives_up_on_a_stalled_program_but_not_on_a_slow_write() -> None:
     world = World()
     world.append(10)
     world.is_writing = True
     flush = await world.waiting_flush()
+    await world.waiting_flush(0.001)
     await let_pass_async(0.01, "the flush must outlast its timeout")
     assert not flush.done()
     world.is_writing = False

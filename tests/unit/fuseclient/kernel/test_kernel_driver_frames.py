@@ -418,7 +418,7 @@ async def test_an_inode_is_invalidated_again_after_each_cache_filling_request_or
 async def test_a_retained_write_buffer_cannot_expose_the_next_request(kernel: FakeKernel) -> None:
     retained: list[memoryview] = []
 
-    def write(ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int) -> int:
+    def write(ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int, pid: int) -> int:
         retained.append(data)
         return len(data)
 
