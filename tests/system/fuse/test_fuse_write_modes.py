@@ -12,6 +12,8 @@ import mmap
 import os
 import re
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,9 +26,9 @@ import pytest
 from keelfs.base.errors import ignoring
 from tests.kit.async_io import aio, io_uring
 from tests.kit.budget import Budget
-from tests.kit.real.cluster import Cluster
+from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.inode_flags import APPEND, SYNC, set_flags
-from tests.kit.waiting import let_pass
+from tests.kit.waiting import let_pass, wait_for, waits_for_fuse
 
 RWF_NOAPPEND: Final = 0x20
 PAGE: Final = mmap.PAGESIZE
@@ -377,6 +379,25 @@ def check_lines(contents: bytes) -> dict[int, list[int]]:
     for own in numbers.values():
         assert own == list(range(own[0], own[0] + len(own)))
     return numbers
+
+
+@pytest.mark.full
+def test_the_append_after_a_killed_one_overwrites_nothing(cluster: Cluster, paths: tuple[Path, Path], opened: Opener) -> None:
+    """The killed writer gets no answer, so the kernel's size stays, although the data is appended."""
+    fd = opened(paths[0], os.O_WRONLY | os.O_APPEND)
+    append(paths[1], b"from another mount\n")
+
+    def start_writer(line: str) -> subprocess.Popen[bytes]:
+        writer = subprocess.Popen([sys.executable, "-c", f"import os; os.write({fd}, b'{line}\\n')"], pass_fds=[fd])
+        wait_for(lambda: waits_for_fuse(writer.pid) and "write" in Path(f"/proc/{writer.pid}/stack").read_text(), "the write")
+        return writer
+
+    with frozen(cluster.server.pid):
+        killed = start_writer("killed")
+        killed.kill()
+        second = start_writer("second")
+    assert (killed.wait(), second.wait()) == (-signal.SIGKILL, 0)
+    assert paths[0].read_bytes() == b"from another mount\nkilled\nsecond\n"
 
 
 @pytest.mark.full

@@ -191,6 +191,22 @@ def test_a_read_that_began_before_an_acknowledged_change_is_repeated(mnt: LiveMo
         assert first.result() == b"n"
 
 
+def test_a_stalled_write_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path) -> None:
+    """The WRITE keeps its page locked. It may be waiting for quota, and that answer for the acknowledgement."""
+    ino, far = file.stat().st_ino, 1 << 20
+    change(mnt, ino, b"o" * 2 * far)
+    with open(file, "r+b", buffering=0) as writer:
+        fd = writer.fileno()
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        assert os.pread(fd, 1, far) == b"o"
+        write = mnt.toy.write
+        mnt.toy.write = lambda ino, fh, offset, data, *more: write(ino, fh, offset, memoryview(b"w"), *more)  # type: ignore[method-assign]
+        with stalled(mnt, "write", lambda: os.pwrite(fd, b"w", 0)):
+            change(mnt, ino, b"n" * 2 * far)
+            acknowledge(mnt, ino)
+            assert os.pread(fd, 1, far) == b"n"
+
+
 def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path) -> None:
     """The other mount may be in the same state, and each would wait for the other."""
     ino = file.stat().st_ino

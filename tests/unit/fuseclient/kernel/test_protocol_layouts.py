@@ -89,7 +89,6 @@ CONSTANTS = {
         if re.match("(GETATTR|OPEN|WRITE|FSYNC|RELEASE|SETXATTR)_[A-Z]+", name) and isinstance(value, int)
     },
     "FUSE_EXPIRE_ONLY": p.EXPIRE_ONLY,
-    "FUSE_WRITE_LOCKOWNER": p.WRITE_LOCKOWNER,
     "FUSE_IOCTL_32BIT": p.IOCTL_32BIT,
     "FUSE_LK_FLOCK": p.LK_FLOCK,
     "FUSE_ROOT_ID": p.ROOT_ID,
