@@ -34,6 +34,12 @@ class Situation:
         return not set(flags).isdisjoint(self.arguments.get("flags", "").split("|"))
 
     @property
+    def offset(self) -> int:
+        """The offset that the call names, or else the file position."""
+        offset: int | None = self.arguments.get("offset")
+        return self.position if offset is None else offset
+
+    @property
     def uses_position_in_io_uring(self) -> bool:
         return self.via == "io_uring" and self.call != "sync" and "offset" not in self.arguments
 
