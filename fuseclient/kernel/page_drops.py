@@ -100,7 +100,9 @@ class PageDrops:
                 if is_queued and (len(self._writing) == THREADS_MAX or not self._running):
                     return False
             # State D is the uninterruptible wait for a page. The state is empty if it cannot be read.
-            if not is_queued and (thread is None or state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", "")):
+            if thread is not None and state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", ""):
+                return not is_queued  # a queued drop cannot begin before the running one has ended
+            if thread is None and not is_queued:
                 return True
             self._finished.wait(_POLL_S)
         return False

@@ -298,6 +298,8 @@ class FileIo:
         has_writers = file.opens - file.readers > 1
         if in_kernel.ceiling is None and checked is not None and not has_writers:
             in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
+        if has_writers and in_kernel.caches_appends and file.is_read:
+            return  # a larger size could expose a running append (KernelFile.raise_between_appends)
         # Until the old pages are gone, a larger size would let readers see the zeros after the old end.
         if file.opens == 1 or in_kernel.kernel.dropped(file.ino) is None:
             in_kernel.raise_size(file.size, has_writers=has_writers, has_queued_writes=file.queued_writes > 0)

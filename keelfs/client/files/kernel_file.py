@@ -25,7 +25,7 @@ PAGE_BYTES: Final = mmap.PAGESIZE
 #: The kernel splits a direct write after 256 pages, of which the first may be partial.
 _DIRECT_PART_MIN_BYTES: Final = 255 * 4096
 #: How long an answer waits for a running append, and how long if it may be waiting for its own caller.
-_BARRIER_S: Final = 0.1
+_BARRIER_S: Final = 1.0
 _OWN_LOCK_S: Final = 0.01
 _DROP_S: Final = 5.0
 
@@ -45,6 +45,7 @@ class KernelFile:
     can_lower: bool = True
     caches_appends: bool = False  # the file has had an appender that uses the page cache
     raised: int = 0  # the last size from `raise_between_appends`
+    exposure: asyncio.Future[None] | None = None  # the end of a call that was running when the size was raised
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
     may_continue: bool = False  # that append's system call may have more parts
@@ -122,9 +123,11 @@ class KernelFile:
             return
         # The kernel takes the size in the answer to a SETATTR or LINK, however old it is. These calls lock the inode.
         was_unlocked = self.kernel.start_barrier(self.ino) is None
-        if not self._store(size) or not was_unlocked or has_queued_writes:
+        if not self._store(size):
             return
-        if not has_writers or self._has_no_writes():
+        if has_writers:
+            self.exposure = self.kernel.start_barrier(self.ino)
+        if was_unlocked and not has_queued_writes and (not has_writers or self._has_no_writes(self.exposure)):
             self._raise_floor(size)
 
     def _store(self, size: int) -> bool:
@@ -134,29 +137,38 @@ class KernelFile:
             self.forget_size()  # the kernel may still take the size, at any time
         return is_raised
 
-    def _has_no_writes(self) -> bool:
-        """Return whether the mount has got the WRITEs of all calls that have begun.
+    def _has_no_writes(self, barrier: asyncio.Future[None] | None) -> bool:
+        """Return whether the mount has got the WRITEs of all calls that have begun. `barrier` was just started.
 
         The barrier is not enough. An asynchronous direct write that ends within the file unlocks the inode without waiting.
         """
-        return self.kernel.start_barrier(self.ino) is None and not self.kernel.has_unread_requests()
+        return barrier is None and not self.kernel.has_unread_requests()
 
     async def raise_between_appends(self, size: Callable[[], int], *, may_hold_lock: bool) -> None:
-        """Raise the kernel's size to `size()`, and wait for an append that may have used the old size.
+        """Raise the kernel's size to `size()` while no append is running, before a reader gets that size.
 
-        Such an append copies its data into pages that now lie within the file, where they hide what another mount has appended.
-        The mount drops them only when it gets the WRITE. If the answer to a GETATTR raised the size, its reader could run
-        before that. The window is wide, because the kernel sends a GETXATTR after it has chosen the offset (kiocb_modified).
-        With `may_hold_lock`, the GETATTR may come from lseek(2), which would wait for itself.
+        A running append copies its data into the pages at the old size, and the mount drops them only when it gets the WRITE.
+        If the size grew meanwhile, those pages would hide what another mount has appended. The window is wide, because the
+        kernel sends a GETXATTR after it has chosen the offset (kiocb_modified).
+
+        With `may_hold_lock`, the caller may be in lseek(2), which has locked the inode and would wait for itself.
         """
-        if (dropped := self.kernel.dropped(self.ino)) is not None:
-            await asyncio.wait([dropped], timeout=_DROP_S)
-            if not dropped.done():  # the driver makes the kernel ignore the answer
-                return
-        new_size = size()
-        if self._store(new_size) and (barrier := self.kernel.start_barrier(self.ino)) is not None:
-            await asyncio.wait([barrier], timeout=_OWN_LOCK_S if may_hold_lock else _BARRIER_S)
-        self.raised = new_size
+        if not await _completes(self.kernel.dropped(self.ino), _DROP_S):
+            return  # the driver makes the kernel ignore the answer
+        await _completes(self.exposure, _BARRIER_S)
+        barrier = self.kernel.start_barrier(self.ino)
+        if not await _completes(barrier, _OWN_LOCK_S if may_hold_lock else _BARRIER_S):
+            return
+        if barrier is not None and self.kernel.start_barrier(self.ino) is not None:
+            return  # the next append has begun, but the last one makes the kernel ignore the answer
+        self.raised = size()
+        if self.raised and self._store(self.raised):
+            self.exposure = self.kernel.start_barrier(self.ino)
+            await _completes(self.exposure, _BARRIER_S)
+
+    @property
+    def is_exposed(self) -> bool:
+        return self.exposure is not None and not self.exposure.done()
 
     async def lower_size(self, size: int) -> bool:
         """Lower the kernel's size to `size` if it may be larger. Returns False if that has failed."""
@@ -166,10 +178,18 @@ class KernelFile:
         kernel_size = await self.kernel.reload_size(self.ino) if self.can_lower else None
         self.can_lower = kernel_size is not None
         # A write that has run meanwhile may have raised the size again.
-        if kernel_size == size and self._has_no_writes() and self.ceiling == ceiling and not self.openers:
+        has_no_writes = self._has_no_writes(self.kernel.start_barrier(self.ino)) and self.ceiling == ceiling
+        if kernel_size == size and has_no_writes and not self.openers:
             self.ceiling = size
             self.kernel.forget_old_size(self.ino)
         return self.can_lower
+
+
+async def _completes(future: asyncio.Future[None] | None, timeout_s: float) -> bool:
+    """Wait for a future, if there is one. Returns False after the timeout."""
+    if future is not None and not future.done():
+        await asyncio.wait([future], timeout=timeout_s)
+    return future is None or future.done()
 
 
 def access_of(attr: Attr) -> tuple[int, int, int]:

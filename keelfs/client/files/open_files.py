@@ -168,6 +168,8 @@ class OpenFile:
             return False
         if not (in_kernel.caches_appends and self.is_read and self.opens > self.readers):
             return False
+        if in_kernel.is_exposed:
+            return True
         # Raising the size makes the kernel ignore the answer, which must not happen to a new mode or owner.
         return self.size > max(in_kernel.floor, in_kernel.raised) and access_of(attr) == in_kernel.access
 
