@@ -139,6 +139,7 @@ class KernelDriver:
         self._pending: dict[int, Pending] = {}
         self._abandoned: dict[int, Pending] = {}  # operations whose callers are gone
         self._notifier.blockers = self._blockers
+        self._notifier.repeat_reads = self._repeat_reads
         self._callers = CallerWatch(self._pending, self._ctx, self._release_caller)
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
         self._failures = 0
@@ -491,6 +492,13 @@ class KernelDriver:
             elif request_ino == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
                 truncating = True
         return Blockers(reads, truncating)
+
+    def _repeat_reads(self, ino: int, offset: int) -> None:
+        """Make the READs of a byte run again if they have their data, but are not answered yet."""
+        for unique, (future, route, request_ino, request, *_) in self._pending.items():
+            is_read = request_ino == ino and route.opcode == Opcode.READ and not request.is_direct
+            if is_read and future.done() and request.offset <= offset < request.offset + request.size:
+                self._set_attempt(unique, Attempt.OUTDATED)
 
     def _delay_for_pages(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, value: Any) -> bool:
         """Delay the answer if the kernel must first drop the file's old pages. Returns whether it is delayed.

@@ -177,6 +177,7 @@ class KernelNotifier:
         self.invalidated: Overtakes[int] = Overtakes()
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
+        self.repeat_reads: Callable[[int, int], None] = lambda ino, offset: None  # likewise
         self.names_being_dropped: list[Place] = []  # names for which a thread may be writing a drop right now
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes in the kernel's cache whose ACLs may have changed unnoticed
@@ -284,6 +285,7 @@ class KernelNotifier:
         if self._started and length > 0:
             self._ranges.put(key, inval_range(*key))
             self._ranges.wait_until_begun(key, even_if_queued=True)
+            self.repeat_reads(ino, offset)  # one that has locked the page may have got its data before the write
 
     def _put(self, queue: NameNotifier, subject: Place | int, messages: Iterable[bytes]) -> None:
         """Queue the messages about a name, or about all names of a directory."""

@@ -56,8 +56,8 @@ class AppendCall:
             if barrier is None:
                 self._appender = None
                 return self._close()
-            closed = self._closed = asyncio.get_running_loop().create_future()
-            barrier.add_done_callback(lambda _: self._on_barrier(closed))
+            self._closed = asyncio.get_running_loop().create_future()
+            barrier.add_done_callback(self._on_barrier)
             self._waiting_bytes = 0
             self._wanted.set()
             self._stalled_s = math.inf
@@ -94,10 +94,16 @@ class AppendCall:
             self._wanted.clear()
             closed.set_result(self._close())
 
-    def _on_barrier(self, closed: asyncio.Future[int]) -> None:
-        # If another call has begun since the barrier, `before_append` has served these flushes.
-        if closed is self._closed:
+    def _on_barrier(self, _: object) -> None:
+        """Serve the waiting flushes, unless a later barrier is waiting for a call that has begun since."""
+        appender = self._appender
+        if self._closed is None or appender is None:
+            return
+        barrier = None if appender.kernel.is_past_barrier(appender.ino) else appender.kernel.start_barrier(appender.ino)
+        if barrier is None:
             self.end()
+        else:
+            barrier.add_done_callback(self._on_barrier)
 
     def _on_stall(self) -> None:
         if self._appender is not None and self._appender.is_writing():  # the call is waiting for the metadata service

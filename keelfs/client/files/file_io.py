@@ -461,13 +461,16 @@ class FileIo:
         if kernel is None or not file.is_read:
             self._cache.pages.drop(file.ino)  # the first reader's open drops all pages
             return
-        # The old last page is dropped separately, because a READ may have locked it. That READ gets the appended data.
-        next_page = offset + -offset % PAGE_BYTES
-        if offset < next_page and offset != file.uncached_end:
+        # The first page is dropped separately, because a READ may have locked it. That READ gets the appended data. Linux 5.10
+        # caches this page even if it begins at the end of the file.
+        next_page = offset - offset % PAGE_BYTES + PAGE_BYTES
+        fills_first_page = not (offset % PAGE_BYTES or flags & os.O_DIRECT) and count >= PAGE_BYTES
+        if offset != file.uncached_end or fills_first_page:
             kernel.drop_written(file.ino, offset, 1)
         if end - next_page >= PAGE_BYTES and not flags & os.O_DIRECT:
             kernel.drop_written(file.ino, next_page, end - next_page)
-        file.uncached_end = end
+        # After a direct append, the drop may still be waiting for a READ, which will leave the page cached for a moment.
+        file.uncached_end = -1 if flags & os.O_DIRECT and file.in_kernel is not None and file.in_kernel.caches_appends else end
 
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int) -> int:
         count = 0

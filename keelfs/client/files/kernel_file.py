@@ -46,6 +46,7 @@ class KernelFile:
     caches_appends: bool = False  # the file has had an appender that uses the page cache
     raised: int = 0  # the last size from `raise_between_appends`
     exposure: asyncio.Future[None] | None = None  # the end of a call that was running when the size was raised
+    expects_write: bool = False  # the kernel has sent the GETXATTR that precedes a write, but not the WRITE
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
     may_continue: bool = False  # that append's system call may have more parts
@@ -78,6 +79,7 @@ class KernelFile:
         if offset == size:
             self.ceiling = size
             self.is_too_large = False
+        self.expects_write = False
         self.caches_appends |= not flags & os.O_DIRECT
         self.appended_end = offset + length
         self.may_continue = _may_continue(offset, length, flags)
@@ -157,7 +159,10 @@ class KernelFile:
             return  # the driver makes the kernel ignore the answer
         await _completes(self.exposure, _BARRIER_S)
         barrier = self.kernel.start_barrier(self.ino)
-        if not await _completes(barrier, _OWN_LOCK_S if may_hold_lock else _BARRIER_S):
+        await _completes(barrier, _OWN_LOCK_S)
+        is_writer = self.expects_write or not may_hold_lock
+        self.expects_write = False
+        if not await _completes(barrier, _BARRIER_S if is_writer else 0):
             return
         if barrier is not None and self.kernel.start_barrier(self.ino) is not None:
             return  # the next append has begun, but the last one makes the kernel ignore the answer

@@ -59,8 +59,22 @@ async def test_a_flush_ends_at_the_barrier() -> None:
     world = World()
     world.append(10)
     flush = await world.waiting_flush()
+    world.is_locked = False
     world.barrier.set_result(None)
     assert await flush == 10
+
+
+async def test_a_flush_waits_for_a_call_that_a_later_barrier_has_found() -> None:
+    """All users of the barrier share it. An open may have started the next one before the flush hears of its own."""
+    world = World()
+    world.append(10)
+    flush = await world.waiting_flush()
+    world.barrier.set_result(None)
+    world.barrier = asyncio.get_running_loop().create_future()
+    world.append(20)
+    await asyncio.sleep(0)
+    world.append(5, may_continue=False)
+    assert await flush == 35
 
 
 async def test_a_flush_leaves_out_a_call_that_overtakes_the_news_of_the_barrier() -> None:
