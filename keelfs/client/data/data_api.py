@@ -100,6 +100,9 @@ class FileData(Protocol):
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         """Read `size` bytes, fewer only at the end of the file. Own writes are visible at once. Damaged data raises EIO."""
 
+    def reaches_appends(self, end: int) -> bool:
+        """Whether dirty appended data may belong before the offset `end`, so that a read must flush first."""
+
     def flush(self) -> Awaitable[Attr | None]:
         """Upload and commit all data that is dirty now, and return the attributes of the last commit.
 

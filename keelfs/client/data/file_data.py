@@ -231,13 +231,12 @@ class StoredFile:
         await self._committed.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES)
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
-        if self._reaches_appends(offset + size):
+        if self.reaches_appends(offset + size):
             return self._finish_read(self._flush_and_read(offset, size), offset, size)
         parts = (self._reader or self._new_reader()).read(offset, size)
         return parts if isinstance(parts, (list, tuple)) else self._finish_read(parts, offset, size)  # type: ignore[arg-type]
 
-    def _reaches_appends(self, end: int) -> bool:
-        """Whether dirty appended data may belong before the offset `end`."""
+    def reaches_appends(self, end: int) -> bool:
         tail = self._writer.dirty.tail
         return tail is not None and end > min(tail, self._committed.size)
 
@@ -313,7 +312,7 @@ class StoredFile:
         return commit[0]
 
     async def truncate(self, size: int) -> None:
-        if self._reaches_appends(size):
+        if self.reaches_appends(size):
             # Commit appended data first, because its real offset decides how much of it survives the truncation.
             self.end_call()
             await self.flush()

@@ -353,6 +353,8 @@ class Attributes:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
             return self._getxattr(ino, name, caller)
+        if name == _CAPABILITY and (file := self._files.get(ino)) is not None and file.in_kernel is not None:
+            file.in_kernel.expects_write = True
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)

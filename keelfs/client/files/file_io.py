@@ -358,7 +358,7 @@ class FileIo:
             contents = file.path.cached_contents(file.first_map, file_size)
             if contents is not None:
                 return (contents,)
-        return file.data.read(offset, size)
+        return file.read(offset, size)
 
     def _count_read(self, file: OpenFile, fh: int, flags: int | None) -> None:
         """Update the access time, unless the descriptor has O_NOATIME. Without `flags`, those of its open count."""
@@ -373,7 +373,7 @@ class FileIo:
         if file.atime_due:
             self._count_read(file, fh, flags)
         file.has_pages, file.uncached_end = True, -1
-        return await result_of(file.data.read(offset, size))
+        return await result_of(file.read(offset, size))
 
     # writing
 
@@ -398,8 +398,9 @@ class FileIo:
                 or (flags | handle.flags) & os.O_DSYNC
                 or self.sync
                 # The write must wait for earlier writes, for a truncation, for the file's new size, or for a flush that
-                # separates appends from other writes.
+                # separates appends from other writes. An append also waits for a reader's turn.
                 or file.queued_writes
+                or (append and file.tail_read is not None)
                 or file.busy
                 or (file.stale and self._can_refresh(append=append))
                 or file.data.needs_flush_before(place := file.data.append_at if append else offset, count, append)
@@ -499,6 +500,8 @@ class FileIo:
         Returns that length, and what the writer has to wait for.
         """
         file, count = handle.file, len(data)
+        if flags & os.O_APPEND:
+            await file.give_reader_a_turn()
         if file.stale:
             await self._table.refresh(file)
         append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)

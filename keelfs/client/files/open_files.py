@@ -15,12 +15,14 @@ import enum
 import errno
 import itertools
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError, Refusal
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
@@ -34,6 +36,9 @@ DIRECT_IO: Final = 1 << 29
 #: Flags of open(2), and their bits.
 _FLAGS: Final = ((os.O_APPEND, 4), (os.O_SYNC, 8), (os.O_DSYNC, 8), (os.O_DIRECT, 16), (DIRECT_IO, 32), (os.O_NOATIME, 128))
 _FLAG_BITS: Final = 8
+#: How long an append waits for a READ at most, and then for the reader's next call.
+_TAIL_READ_S: Final = 1.0
+_READER_TURN_S: Final = 0.002
 
 
 class Asked(enum.Enum):
@@ -82,6 +87,7 @@ class OpenFile:
     # reading
     has_pages: bool = False  # the kernel may have filled or kept pages for a reader
     uncached_end: int = -1  # where the last append ended, until the kernel may have cached the page there again
+    tail_read: asyncio.Future[None] | None = None  # the end of the last READ of appended data, until the next append
     is_read: bool = False  # a program has had it open for reading
     atime_due: bool = False  # the next read counts for the access time
     # writing
@@ -216,6 +222,32 @@ class OpenFile:
             local_attr = with_local_writes(attr, size, mtime_ns, data.written_ns, self.clears_set_id, written)
             merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
+
+    def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        if self.in_kernel is not None and self.data.reaches_appends(offset + size):
+            return self._read_tail(offset, size)
+        return self.data.read(offset, size)
+
+    async def _read_tail(self, offset: int, size: int) -> Sequence[Buffer]:
+        ended = self.tail_read = asyncio.get_running_loop().create_future()
+        try:
+            return await result_of(self.data.read(offset, size))
+        finally:
+            ended.set_result(None)
+
+    async def give_reader_a_turn(self) -> None:
+        """Delay an append until the last READ of appended data has ended, and its program could ask for more.
+
+        That READ takes a commit. If the file grew meanwhile, cat would never reach the end of a busy log.
+        """
+        in_kernel, tail_read = self.in_kernel, self.tail_read
+        if in_kernel is None or tail_read is None:
+            return
+        if in_kernel.may_continue and not in_kernel.kernel.is_past_barrier(self.ino):
+            return  # the READ is waiting for this call to end
+        self.tail_read = None
+        await asyncio.wait([tail_read], timeout=_TAIL_READ_S)
+        await asyncio.sleep(_READER_TURN_S)
 
     def note_opened(self, fh: int, pid: int = 0) -> None:
         """See KernelFile.note_opened."""

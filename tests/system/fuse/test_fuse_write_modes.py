@@ -169,6 +169,26 @@ def test_a_write_with_rwf_dsync_survives_a_killed_mount(cluster: Cluster, here: 
     assert {name: (here / name).read_bytes() for name in cases} == dict.fromkeys(cases, b"x" * PAGE)
 
 
+@pytest.mark.parametrize("size", [0, PAGE])
+def test_a_reader_at_the_end_gets_the_next_append(paths: tuple[Path, Path], opened: Opener, size: int) -> None:
+    """Linux 5.10 caches a page of zeros for a read that begins at the end of the file."""
+    paths[0].write_bytes(b"." * size)
+    reader, writer = opened(paths[0], os.O_RDONLY), opened(paths[0], os.O_WRONLY | os.O_APPEND)
+    assert os.pread(reader, 100, size) == b""
+    os.write(writer, b"new")
+    assert os.pread(reader, 100, size) == b"new"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["O_WRONLY", "O_RDWR"])
+def test_cat_reaches_the_end_of_a_busy_log(paths: tuple[Path, Path], opened: Opener, access: int) -> None:
+    fd = opened(paths[0], access | os.O_APPEND)
+    os.write(fd, bytes(9000))
+    with subprocess.Popen(["cat", paths[0]], stdout=subprocess.DEVNULL) as cat:
+        wait_for(lambda: os.write(fd, bytes(9000)) and cat.poll() is not None, "the end of cat", every_s=0)
+    assert cat.returncode == 0
+
+
 # --- two mounts
 
 
