@@ -478,7 +478,7 @@ class KernelDriver:
         """Return the pending requests that may block a drop of the file's pages, and mark the READs among them as outdated.
 
         The drop skips the pages of these READs, so the READs must be repeated, or they would fill the cache with old data. A
-        READ is repeated only once. A repeated READ is not returned, so the drop waits for it.
+        drop repeats a READ only once. A repeated READ is not returned, so the drop waits for it.
         """
         reads, truncating = [], False
         for unique, (_, route, request_ino, request, *_, attempt) in self._pending.items():

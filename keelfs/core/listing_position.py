@@ -35,7 +35,7 @@ class ListingPosition(NamedTuple):
     @classmethod
     def start(cls, next_cookie: int) -> ListingPosition:
         """Return the start of a listing. `next_cookie` is the directory's, or 0 if the server has not sent it."""
-        return cls(0, next_cookie - 1 if next_cookie else _COOKIE_MAX)
+        return cls(0, min(next_cookie - 1, _COOKIE_MAX) if next_cookie else _COOKIE_MAX)
 
     @classmethod
     def decode(cls, number: int) -> ListingPosition:

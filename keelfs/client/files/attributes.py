@@ -25,7 +25,7 @@ from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, tim
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
-from keelfs.client.files.open_files import Asked, OpenFile
+from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, check_owner, is_capable
 from keelfs.client.operations import (
     FATTR_ATIME,
@@ -105,10 +105,10 @@ class Attributes:
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
         attr = self._attrs.get(ino)
         if attr is None or self._cache.always_asks:
-            request = self.ask_server(ino, _asked_through(fh))
+            request = self.ask_server(ino, may_read=_may_read(fh))
             return self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
         file = self._files.get(ino)
-        return attr if file is None else file.shown(attr, _asked_through(fh))
+        return attr if file is None else file.shown(attr, may_read=_may_read(fh))
 
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
@@ -127,7 +127,7 @@ class Attributes:
         finally:
             answer.cancel()
 
-    async def ask_server(self, ino: int, asked: Asked = Asked.BY_NAME) -> Attr:
+    async def ask_server(self, ino: int, *, may_read: bool = True) -> Attr:
         """Fetch the attributes from the server, even if they are cached."""
         tick = self._attrs.tick
         try:
@@ -137,7 +137,7 @@ class Attributes:
             if error.errno != errno.ENOENT:
                 raise
             return self._removed(ino, error)
-        return await self._cache.shown(self._cache.learn(response.attr, tick), asked)
+        return await self._cache.shown(self._cache.learn(response.attr, tick), may_read=may_read)
 
     def _removed(self, ino: int, error: FsError) -> Attr:
         """Return the attributes of a removed directory, for programs that have it open or as their working directory.
@@ -238,7 +238,7 @@ class Attributes:
         file = self._files.get(request.setattr.ino)
         if file is None:
             return await self._send(request)
-        return await result_of(file.shown(await self._change_open(file, request, caller, fh), Asked.BY_WRITER))
+        return await result_of(file.shown(await self._change_open(file, request, caller, fh), may_read=False))
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller, fh: int) -> Awaitable[Attr]:
         change = request.setattr
@@ -354,7 +354,7 @@ class Attributes:
         if name.startswith(_VIRTUAL):
             return self._getxattr(ino, name, caller)
         if name == _CAPABILITY and (file := self._files.get(ino)) is not None and file.in_kernel is not None:
-            file.in_kernel.expects_write = True
+            file.in_kernel.expect_write()
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
         attr = self._attrs.get(ino)
@@ -482,7 +482,5 @@ def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> boo
     return sets_mtime and not (commit_changes_mode or file.fixed or caller.enforce)
 
 
-def _asked_through(fh: int | None) -> Asked:
-    if fh is None:
-        return Asked.BY_NAME
-    return Asked.BY_WRITER if fh & os.O_ACCMODE == os.O_WRONLY else Asked.BY_HANDLE
+def _may_read(fh: int | None) -> bool:
+    return fh is None or fh & os.O_ACCMODE != os.O_WRONLY

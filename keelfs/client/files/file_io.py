@@ -35,7 +35,7 @@ from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_cache import OpenCacheEntry
-from keelfs.client.files.open_files import DIRECT_IO, Asked, Handle, OpenFile, flags_of
+from keelfs.client.files.open_files import DIRECT_IO, Handle, OpenFile, flags_of
 from keelfs.client.files.permission import access_mask_for, enforced_cred, flags_allow, keeps_set_id, may_open
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
@@ -99,7 +99,7 @@ class FileIo:
                 # The watch comes first. During any other wait, an answer could replace the attributes without a comparison.
                 await self._ensure_watch(file, tick)
                 await self._require_open(attr, flags, caller)
-            shown = await result_of(file.shown(attr, Asked.BY_WRITER))
+            shown = await result_of(file.shown(attr, may_read=False))
         except BaseException:
             self._table.closed(file)
             raise
@@ -411,15 +411,18 @@ class FileIo:
                 try:
                     waiting = self._put(file, offset, data, kill_priv, flags, append=append)
                 except FsError:
-                    self._drop_refused_pages(ino, offset, count, flags)
+                    self._note_refused(ino, offset, count, flags)
                     raise
                 return count if waiting is None else _counted(waiting, count)
         return self._write_slowly(ino, fh, offset, bytes(data), kill_priv, flags)
 
-    def _drop_refused_pages(self, ino: int, offset: int, length: int, flags: int) -> None:
-        """Drop the pages of a write's refused range, because the kernel has already copied the data into them."""
-        if self._cache.kernel is not None and not flags & os.O_DIRECT:
+    def _note_refused(self, ino: int, offset: int, length: int, flags: int) -> None:
+        """Record the refused range of a write, and drop its pages, because the kernel has already copied the data into them."""
+        file = self._files.get(ino)
+        if not flags & os.O_DIRECT and self._cache.kernel is not None:
             self._cache.kernel.drop_written(ino, offset, length)
+        elif flags & os.O_APPEND and file is not None and file.in_kernel is not None:
+            file.in_kernel.refused_end = offset + length
 
     def _can_refresh(self, *, append: bool) -> bool:
         """Return whether a write to a stale file should wait for its new attributes.
@@ -487,7 +490,7 @@ class FileIo:
                 handle.file.queued_writes -= 1
         finally:
             if count < len(data):
-                self._drop_refused_pages(ino, offset + count, len(data) - count, flags)
+                self._note_refused(ino, offset + count, len(data) - count, flags)
         if waiting is not None:
             await waiting
         return await self._finish_write(handle, count, flags)
@@ -753,6 +756,8 @@ def _refusal_of_append(file: OpenFile, offset: int, length: int, flags: int) -> 
     in_kernel = file.in_kernel
     if in_kernel is None:
         return None
+    if offset == in_kernel.refused_end > file.data.size:
+        return FsError(errno.EIO, "an earlier part of this append was refused")
     if in_kernel.is_too_large and offset > file.data.size:
         return FsError(errno.ESTALE, "another mount has shortened the file, so the position would be wrong; call fstat first")
     if flags & WRITE_MAY_BE_MAPPED and in_kernel.may_be_mapped(offset, length, file.data.size):

@@ -24,10 +24,10 @@ from keelfs.client.operations import KernelFiles
 PAGE_BYTES: Final = mmap.PAGESIZE
 #: The kernel splits a direct write after 256 pages, of which the first may be partial.
 _DIRECT_PART_MIN_BYTES: Final = 255 * 4096
-#: How long an answer waits for a running append, and how long if it may be waiting for its own caller.
-_BARRIER_S: Final = 1.0
+#: How long an answer waits for a locked inode, and how long after its GETXATTR a write may take to arrive.
 _OWN_LOCK_S: Final = 0.01
-_DROP_S: Final = 5.0
+_WRITE_DUE_S: Final = 1.0
+_DROP_S: Final = 5.0  # how long it waits for old pages to be dropped
 
 
 @dataclass(slots=True, eq=False)
@@ -46,9 +46,10 @@ class KernelFile:
     caches_appends: bool = False  # the file has had an appender that uses the page cache
     raised: int = 0  # the last size from `raise_between_appends`
     exposure: asyncio.Future[None] | None = None  # the end of a call that was running when the size was raised
-    expects_write: bool = False  # the kernel has sent the GETXATTR that precedes a write, but not the WRITE
+    write_due_s: float = 0.0  # until when an announced write is expected, by the loop's clock
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
     appended_end: int = -1  # where the last append ended, at the kernel's offsets
+    refused_end: int = -1  # likewise for the last refused one; the kernel sends the parts of a direct append together
     may_continue: bool = False  # that append's system call may have more parts
 
     def may_have_size(self, offset: int, size: int) -> bool:
@@ -57,7 +58,7 @@ class KernelFile:
             return True
         if offset <= size:
             return offset >= self.floor
-        return self.ceiling is None or offset <= self.ceiling
+        return offset == self.refused_end or self.ceiling is None or offset <= self.ceiling
 
     def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
@@ -79,9 +80,8 @@ class KernelFile:
         if offset == size:
             self.ceiling = size
             self.is_too_large = False
-        self.expects_write = False
         self.caches_appends |= not flags & os.O_DIRECT
-        self.appended_end = offset + length
+        self.appended_end, self.refused_end = offset + length, -1
         self.may_continue = _may_continue(offset, length, flags)
         self._allow(self.appended_end)
 
@@ -89,11 +89,14 @@ class KernelFile:
         """Record an answer after which the kernel's size is at least `end`. `size` is the file's size on this mount."""
         if end <= size:
             self._raise_floor(end)
+        if not (self.may_continue and self.is_exposed):
+            self.write_due_s = 0.0
         self._allow(end)
 
     def note_resized(self, size: int) -> None:
         """Record a size that the kernel is certain to take, while no write is in progress."""
         self.floor, self.ceiling, self.raised = 0, size, 0
+        self.write_due_s = 0.0
         self.is_too_large = False
         self._raise_floor(size)
 
@@ -146,30 +149,38 @@ class KernelFile:
         """
         return barrier is None and not self.kernel.has_unread_requests()
 
-    async def raise_between_appends(self, size: Callable[[], int], *, may_hold_lock: bool) -> None:
+    async def raise_between_appends(self, size: Callable[[], int]) -> None:
         """Raise the kernel's size to `size()` while no append is running, before a reader gets that size.
 
         A running append copies its data into the pages at the old size, and the mount drops them only when it gets the WRITE.
         If the size grew meanwhile, those pages would hide what another mount has appended. The window is wide, because the
         kernel sends a GETXATTR after it has chosen the offset (kiocb_modified).
-
-        With `may_hold_lock`, the caller may be in lseek(2), which has locked the inode and would wait for itself.
         """
         if not await _completes(self.kernel.dropped(self.ino), _DROP_S):
             return  # the driver makes the kernel ignore the answer
-        await _completes(self.exposure, _BARRIER_S)
         barrier = self.kernel.start_barrier(self.ino)
-        await _completes(barrier, _OWN_LOCK_S)
-        is_writer = self.expects_write or not may_hold_lock
-        self.expects_write = False
-        if not await _completes(barrier, _BARRIER_S if is_writer else 0):
+        if not await self._wait_for_append(barrier):
             return
         if barrier is not None and self.kernel.start_barrier(self.ino) is not None:
             return  # the next append has begun, but the last one makes the kernel ignore the answer
         self.raised = size()
         if self.raised and self._store(self.raised):
             self.exposure = self.kernel.start_barrier(self.ino)
-            await _completes(self.exposure, _BARRIER_S)
+            await self._wait_for_append(self.exposure)
+
+    async def _wait_for_append(self, barrier: asyncio.Future[None] | None) -> bool:
+        """Wait for a barrier, but only briefly unless a write has been announced. Returns whether it has ended.
+
+        The caller itself may have locked the inode, as lseek(2) and setxattr(2) do.
+        """
+        while not await _completes(barrier, _OWN_LOCK_S):
+            if asyncio.get_running_loop().time() >= self.write_due_s:
+                return False
+        return True
+
+    def expect_write(self) -> None:
+        """Record the GETXATTR that precedes a write."""
+        self.write_due_s = asyncio.get_running_loop().time() + _WRITE_DUE_S
 
     @property
     def is_exposed(self) -> bool:

@@ -34,7 +34,7 @@ from keelfs.client.cache.xattr_cache import AbsentXattrs
 from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
-from keelfs.client.files.open_files import Asked, Handles, OpenFile
+from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
@@ -160,10 +160,10 @@ class MetadataCache:
         file = self.files.get(attr.ino)
         return attr if file is None else file.local(attr)
 
-    async def shown(self, attr: Attr, asked: Asked = Asked.BY_NAME) -> Attr:
+    async def shown(self, attr: Attr, *, may_read: bool = True) -> Attr:
         """Return the attributes for a program (OpenFile.shown)."""
         file = self.files.get(attr.ino)
-        return attr if file is None else await result_of(file.shown(attr, asked))
+        return attr if file is None else await result_of(file.shown(attr, may_read=may_read))
 
     def committed(self, attr: Attr, moved: bool = False) -> None:
         """Cache the attributes that a commit of this mount has returned. See DataPath.on_commit for `moved`.

@@ -20,7 +20,6 @@ from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
-from keelfs.client.files.open_files import Asked
 from keelfs.client.files.renames import RenameTracker
 from keelfs.client.operations import Caller, DirItem
 from keelfs.core.model import DIRECTORY_TYPE
@@ -193,7 +192,7 @@ class Namespace:
         file = self._files.get(ino)
         if file is not None:
             file.unlinked = False
-        return await self._cache.shown(attr, Asked.BY_WRITER)
+        return await self._cache.shown(attr, may_read=False)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> str:
         """Clone a file or a tree, and return the encoded Losses. Only the Python API calls this."""

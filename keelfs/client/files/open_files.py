@@ -2,7 +2,7 @@
 
 A mount has one OpenFile per inode, which also orders the operations on that inode. An OpenFile lives from the first open until
 the last handle is released and all dirty data is stored. Reads never wait for its `exclusive` lock. Writes, flushes and
-truncations wait only while a truncation, or the start of a new session, holds that lock.
+truncations wait only while a truncation, a slow write or the start of a new session holds that lock.
 
 A handle can be rebuilt from its number and the inode, so that another process can take over a live mount. The low byte of the
 number holds the relevant open flags (`_FLAGS`), the rest is a counter.
@@ -11,7 +11,6 @@ number holds the relevant open flags (`_FLAGS`), the rest is a counter.
 from __future__ import annotations
 
 import asyncio
-import enum
 import errno
 import itertools
 import os
@@ -39,14 +38,6 @@ _FLAG_BITS: Final = 8
 #: How long an append waits for a READ at most, and then for the reader's next call.
 _TAIL_READ_S: Final = 1.0
 _READER_TURN_S: Final = 0.002
-
-
-class Asked(enum.Enum):
-    """The kind of call that gets a file's attributes."""
-
-    BY_NAME = enum.auto()  # a lookup, or stat(2)
-    BY_HANDLE = enum.auto()  # a read or lseek(2)
-    BY_WRITER = enum.auto()  # a change, or a handle that cannot read
 
 
 @dataclass(slots=True, eq=False)
@@ -153,24 +144,27 @@ class OpenFile:
             if self.in_kernel is not None:
                 self.in_kernel.note_size(self.size)
 
-    def shown(self, attr: Attr, asked: Asked = Asked.BY_NAME) -> Attr | Awaitable[Attr]:
-        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt."""
-        if self.is_size_in_doubt or self._exposes_appends(attr, asked):
-            return self._show_later(attr, asked)
+    def shown(self, attr: Attr, *, may_read: bool = True) -> Attr | Awaitable[Attr]:
+        """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt.
+
+        `may_read` is false for a change, or a handle that cannot read.
+        """
+        if self.is_size_in_doubt or self._exposes_appends(attr, may_read=may_read):
+            return self._show_later(attr, may_read=may_read)
         return self.local(attr)
 
-    async def _show_later(self, attr: Attr, asked: Asked) -> Attr:
+    async def _show_later(self, attr: Attr, *, may_read: bool) -> Attr:
         await self.resolve_size()
-        exposes_appends = self._exposes_appends(attr, asked)
+        exposes_appends = self._exposes_appends(attr, may_read=may_read)
         shown = self.local(attr)
         if exposes_appends and self.in_kernel is not None:
-            await self.in_kernel.raise_between_appends(lambda: self.size, may_hold_lock=asked is Asked.BY_HANDLE)
+            await self.in_kernel.raise_between_appends(lambda: self.size)
         return shown
 
-    def _exposes_appends(self, attr: Attr, asked: Asked = Asked.BY_NAME) -> bool:
+    def _exposes_appends(self, attr: Attr, *, may_read: bool = True) -> bool:
         """Return whether these attributes could let a reader see a running append (KernelFile.raise_between_appends)."""
         in_kernel = self.in_kernel
-        if in_kernel is None or asked is Asked.BY_WRITER:
+        if in_kernel is None or not may_read:
             return False
         if not (in_kernel.caches_appends and self.is_read and self.opens > self.readers):
             return False

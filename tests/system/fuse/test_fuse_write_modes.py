@@ -189,6 +189,16 @@ def test_cat_reaches_the_end_of_a_busy_log(paths: tuple[Path, Path], opened: Ope
     assert cat.returncode == 0
 
 
+@pytest.mark.full
+def test_a_direct_append_that_exceeds_a_quota_leaves_no_hole(cluster: Cluster, here: Path, opened: Opener) -> None:
+    """The kernel sends its parts together. The first one is refused, but the last one would fit."""
+    cluster.keelfs("quota", "set", here, "--bytes", "768KiB")
+    fd = opened(here / "file", os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DIRECT)
+    with mmap.mmap(-1, MIB + PAGE) as data, pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
+        os.write(fd, data)
+    assert os.fstat(fd).st_size == 0
+
+
 # --- two mounts
 
 
