@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -86,9 +87,9 @@ def test_a_thread_reads_consecutive_long_writes_and_then_yields_to_the_loop(
     monkeypatch.setattr("keelfs.fuseclient.kernel.intake._WAIT_MS", 60_000)
     data, write, buffers = os.urandom(3 << 20), mnt.toy.write, []
 
-    def recording_write(ino: int, fh: int, offset: int, part: memoryview, kill_priv: bool) -> int:
+    def recording_write(ino: int, fh: int, offset: int, part: memoryview, *more: Any) -> int:
         buffers.append(type(part.obj))
-        return write(ino, fh, offset, part, kill_priv)
+        return write(ino, fh, offset, part, *more)
 
     monkeypatch.setattr(mnt.toy, "write", recording_write)
     with open(mnt.path / "big", "wb", buffering=0) as file:
