@@ -527,6 +527,7 @@ class Attached(_message.Message):
     SESSIONS_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
     LEADERSHIP_FIELD_NUMBER: _builtins.int
+    MOVES_COOKIES_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The server's version of this protocol."""
     session: _builtins.int
@@ -575,6 +576,8 @@ class Attached(_message.Message):
     """This stream passes through a proxy."""
     leadership: _builtins.str
     """An opaque ID of the leadership that has accepted this attach. Empty at a mirror."""
+    moves_cookies: _builtins.bool
+    """The state has format 9, in which a name gets a new cookie when a rename replaces its file. Listings then have no fixed end."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The client addresses (host:port) of all nodes, including this one."""
@@ -607,10 +610,11 @@ class Attached(_message.Message):
         sessions: _builtins.int = ...,
         proxied: _builtins.bool = ...,
         leadership: _builtins.str = ...,
+        moves_cookies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leadership", b"leadership", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leadership", b"leadership", "leased_until", b"leased_until", "limited", b"limited", "moves_cookies", b"moves_cookies", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4495,7 +4499,9 @@ class Response(_message.Message):
     applied: _builtins.bool
     """The change GetAttr.unanswered_seq has succeeded in the state from which `attr` was read."""
     next_cookie: _builtins.int
-    """The cookie of the directory's next new entry. A listing ends before the value on its first page."""
+    """The cookie of the directory's next new entry. A listing ends before the value on its first page.
+    0 means that the listing has no fixed end; see Attached.moves_cookies.
+    """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
         """A page of a directory."""

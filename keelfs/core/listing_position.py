@@ -34,7 +34,7 @@ class ListingPosition(NamedTuple):
 
     @classmethod
     def start(cls, next_cookie: int) -> ListingPosition:
-        """Return the start of a listing. `next_cookie` is the directory's, or 0 if the server has not sent it."""
+        """Return the start of a listing. `next_cookie` is the directory's, or 0 for a listing without an end."""
         return cls(0, min(next_cookie - 1, _COOKIE_MAX) if next_cookie else _COOKIE_MAX)
 
     @classmethod

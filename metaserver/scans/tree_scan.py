@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.access import grant
+from keelfs.core.cluster import formats
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors, junctions
@@ -25,6 +26,7 @@ from keelfs.core.lifecycle import walk
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
 from keelfs.core.listing_position import ListingPosition
 from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import scan_pb2
@@ -49,9 +51,10 @@ class _Level:
     rest: Iterator[tuple[bytes, bytes]] | None = None
 
 
-def _level(directory: WalkedDirectory, position: int = 0) -> _Level:
+def _level(txn: ReadTxn, directory: WalkedDirectory, position: int = 0) -> _Level:
     """Begin to list a directory, or continue at an encoded ListingPosition."""
-    cookie, last = ListingPosition.decode(position) if position else ListingPosition.start(directory.inode.next_cookie)
+    start = ListingPosition.start(formats.listing_bound(txn, directory.inode))
+    cookie, last = ListingPosition.decode(position) if position else start
     return _Level(directory, cookie, last)
 
 
@@ -121,7 +124,7 @@ class TreeScan:
             return False
         if (directory := walk.enter(self._store, entry)) is None or len(self._levels) > len(ancestors.LEVELS):
             raise CorruptState(f"directory {ino} is not where its account says")
-        self._levels.append(_level(directory))
+        self._levels.append(_level(self._store, directory))
         return True
 
     def _seek(self, position: Sequence[int]) -> None:
@@ -136,10 +139,10 @@ class TreeScan:
             self._subtree = Subtree(store, grant.decode(order.grant_json), reads.getattr(store, order.grant_top))
             if not (self._subtree.may_enter(top.ino) and self._subtree.permits(top, READ | EXEC)):
                 raise FsError(errno.EACCES, "you may no longer list the directory")
-        self._levels = [_level(walk.top(store, top), number) for number in position[1:2]]
+        self._levels = [_level(store, walk.top(store, top), number) for number in position[1:2]]
         for number in position[2:]:
             level = self._levels[-1]
             listed = store.get(keys.listing(level.directory.inode.ino, level.cookie))
             if listed is None or codec.entry_type(listed) != DIRECTORY_TYPE or not self._enter(level, listed):
                 return
-            self._levels[-1] = _level(self._levels[-1].directory, number)
+            self._levels[-1] = _level(self._store, self._levels[-1].directory, number)

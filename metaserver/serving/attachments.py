@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from keelfs.core import footprint, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, components
-from keelfs.core.cluster import mirror, moves
+from keelfs.core.cluster import formats, mirror, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
@@ -173,6 +173,7 @@ class Attachments:
         attached.leased_until = reads.leased_until(store, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
+        attached.moves_cookies = formats.of_state(store) < formats.STABLE_COOKIES
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(store, volume.id, resources.cluster_id())

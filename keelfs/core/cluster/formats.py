@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The oldest supported format, and the format of a state that was never raised.
@@ -52,3 +53,11 @@ def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
         raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")
     txn.put(keys.FORMAT, codec.encode_counter(op.format))
     return Result()
+
+
+def listing_bound(txn: ReadTxn, directory: Inode) -> int:
+    """Return the cookie below which a listing of the directory ends, or 0 if it must read on to the last entry.
+
+    Before STABLE_COOKIES, a replaced name gets a new cookie, so a listing with an end would miss it.
+    """
+    return directory.next_cookie if of_state(txn) >= STABLE_COOKIES else 0
