@@ -93,6 +93,22 @@ async def test_finalize_enables_new_operations_and_locks_out_old_releases(
     assert f"the state has format {NEW}, and this release supports" in await refusal(tmp_path)
 
 
+async def test_listings_have_no_fixed_end_while_a_replaced_name_still_moves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def has_end_and_moves_cookies() -> tuple[bool, bool]:
+        peer = await harness.peer()
+        page = await peer.read(readdir=pb.ReadDir(ino=peer.root))
+        return page.next_cookie != 0, peer.attached.moves_cookies
+
+    monkeypatch.setattr(formats, "NEWEST", formats.STABLE_COOKIES - 1)
+    async with serving(tmp_path) as harness:
+        assert await has_end_and_moves_cookies() == (False, True)
+        monkeypatch.setattr(formats, "NEWEST", formats.STABLE_COOKIES)
+        await finalize(harness)
+        assert await has_end_and_moves_cookies() == (True, False)
+
+
 async def test_a_state_of_an_older_format_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
     async with serving(tmp_path):
