@@ -457,6 +457,9 @@ class FileIo:
         if offset > size and self._cache.kernel is not None:  # the kernel's size will be beyond the end of the file
             self._cache.kernel.invalidate_inode(file.ino, data=True, old_size=offset + count)
         self._drop_appended(file, offset, count, flags)
+        if offset // PAGE_BYTES < size // PAGE_BYTES and file.is_read and self._cache.kernel is not None:
+            # Since the kernel chose the offset, a reader may have cached the true last page, with zeros where this data goes.
+            self._cache.kernel.drop_written(file.ino, size, 1)
         return waiting
 
     def _drop_appended(self, file: OpenFile, offset: int, count: int, flags: int) -> None:

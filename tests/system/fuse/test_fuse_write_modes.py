@@ -305,6 +305,35 @@ def test_synchronous_appends_of_two_mounts_stay_whole(
     assert sorted(line in lines for line in paths[0].read_bytes().splitlines(keepends=True)) == [True] * 30
 
 
+@pytest.mark.parametrize("access", [os.O_WRONLY, pytest.param(os.O_RDWR, marks=pytest.mark.full)], ids=["O_WRONLY", "O_RDWR"])
+def test_followers_of_two_appending_mounts_read_only_what_the_file_keeps(
+    paths: tuple[Path, Path], opened: Opener, access: int
+) -> None:
+    """A follower can cache the last page while an append at an older size is on its way."""
+
+    def log(fd: int, letter: bytes) -> None:
+        for _ in range(150):
+            os.write(fd, letter * 2999 + b"\n")
+            let_pass(0.005, "paces the writer")
+
+    def follow(fd: int) -> bytes:
+        seen = b""
+        while not all(writer.done() for writer in writers):
+            seen += os.read(fd, MIB)
+            let_pass(0.003, "paces the follower")
+        return seen
+
+    fds = [opened(path, access | os.O_APPEND) for path in paths]
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(log, *each) for each in zip(fds, (b"a", b"b"), strict=True)]
+        followed = list(pool.map(follow, [opened(path, os.O_RDONLY) for path in paths]))
+    for fd, writer in zip(fds, writers, strict=True):
+        writer.result()
+        os.fsync(fd)
+    contents = paths[0].read_bytes()
+    assert [bool(seen) and contents.startswith(seen) for seen in followed] == [True, True]
+
+
 def test_appends_stay_whole_while_other_descriptors_flush(paths: tuple[Path, Path], opened: Opener) -> None:
     """Each close stores the file's data. It does not lock the inode, so it can come between the parts of an append."""
     lines = [letter * 2999 + b"\n" for letter in (b"a", b"b")]
