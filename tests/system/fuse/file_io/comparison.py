@@ -107,6 +107,7 @@ class Pair:
         self._open_flags: dict[int, int] = {}
         self._observers: dict[str, int] = {}  # a readable descriptor of each local file
         self._unused_truncating: set[int] = set()  # the slots that were opened with O_TRUNC, until a write through them
+        self._grown_meanwhile: set[str] = set()  # the files that got data while such a slot was unused, until the next append
         self._dirty: set[str] = set()
         self._stored_by_mapping: set[str] = set()
         self._lock = ""
@@ -219,6 +220,8 @@ class Pair:
             end = min(mapping.end, size) if step.call == "store" else mapping.end
             arguments["offset"] = mapping.start + (arguments["offset"] - mapping.start) % max(1, end - mapping.start)
             arguments["size"] = min(arguments["size"], end - arguments["offset"], MIB // 2)
+        unused = {slot: self.local.fds[slot].name for slot in self._unused_truncating & self.local.fds.keys()}
+        self._grown_meanwhile.update(filter(self._size, unused.values()))
         if "fd" not in arguments:
             return Situation(step.call, arguments, self._driver, size=size)
         return Situation(
@@ -229,10 +232,7 @@ class Pair:
             fcntl.fcntl(self.ours.fds[arguments["fd"]].number, fcntl.F_GETFL),
             size,
             self.local.position(arguments["fd"]),
-            any(
-                self.local.fds[slot].name == name
-                for slot in self._unused_truncating & self.local.fds.keys() - {arguments["fd"]}
-            ),
+            name in self._grown_meanwhile or any(unused[slot] == name for slot in unused.keys() - {arguments["fd"]}),
         )
 
     def _is_undefined(self, now: Situation) -> bool:
@@ -300,6 +300,8 @@ class Pair:
             self._unused_truncating.discard(arguments["slot"])
         if now.call == "close" or (now.call == "write" and result):
             self._unused_truncating.discard(arguments["fd"])
+        if now.appends and result:
+            self._grown_meanwhile.discard(name)
         if now.has("O_TRUNC"):
             self._unused_truncating.add(arguments["slot"])
         if now.call == "dup":

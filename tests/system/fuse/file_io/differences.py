@@ -23,7 +23,9 @@ class Situation:
     status_flags: int = 0  # and now
     size: int = 0
     position: int = 0
-    follows_unused_open: bool = False  # another descriptor of the file was opened with O_TRUNC, and has not written yet
+    #: Another descriptor of the file was opened with O_TRUNC, and has not written yet. If the file gets data before such a
+    #: descriptor has written, this lasts until the next append.
+    follows_unused_open: bool = False
 
     @property
     def via(self) -> str:
@@ -124,7 +126,7 @@ DIFFERENCES: Final = (
         Remedy.MAY_TEAR,
     ),
     Difference(
-        "with O_APPEND, RWF_NOAPPEND appends while another descriptor that was opened with O_TRUNC is unused",
+        "with O_APPEND, RWF_NOAPPEND appends if an open with O_TRUNC may have ended after another descriptor's write",
         "fuse_write_flags (fs/fuse/file.c) does not pass the flag on, and fuse_open does not say when it has truncated",
         lambda now: now.has("RWF_NOAPPEND") and now.status_flags & os.O_APPEND and now.follows_unused_open,
         Remedy.OMISSION,
