@@ -152,6 +152,17 @@ DIFFERENCES: Final = (
         Remedy.OMISSION,
     ),
     Difference(
+        "with pyfuse3 and an O_DIRECT that F_SETFL has set, an asynchronous overwrite with RWF_DSYNC is not durable",
+        "pyfuse3 does not pass the flags of a WRITE on, and fuse_direct_IO (fs/fuse/file.c) sends no fsync",
+        lambda now: (
+            now.driver == "pyfuse3"
+            and now.status_flags & ~now.open_flags & os.O_DIRECT
+            and now.via in ("aio", "io_uring")
+            and now.has("RWF_DSYNC", "RWF_SYNC")
+        ),
+        Remedy.OMISSION,
+    ),
+    Difference(
         "with pyfuse3, the umask applies even below a default ACL",
         "pyfuse3 does not ask for FUSE_DONT_MASK, so fuse_create_open (fs/fuse/dir.c) applies it",
         lambda now: now.driver == "pyfuse3" and now.has("O_CREAT"),
