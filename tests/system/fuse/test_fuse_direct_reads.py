@@ -111,7 +111,7 @@ def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path
 
 def test_a_short_direct_write_keeps_what_another_mount_has_appended(cluster: Cluster, here: Path, path: Path) -> None:
     cluster.keelfs("quota", "set", here, "--bytes", "64KiB")
-    with open(path, "r+b", buffering=0, opener=open_direct) as writer:
+    with open(os.open(path, os.O_WRONLY | os.O_DIRECT), "wb", buffering=0) as writer:  # only such a write can be short
         with open(here / "file", "ab") as appender:
             appender.write(DATA)
         count = os.pwrite(writer.fileno(), bytes(1 << 20), 2 * len(DATA))
@@ -125,10 +125,11 @@ def test_a_failed_direct_write_does_not_truncate_but_ftruncate_still_does(cluste
         fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)  # the kernel now treats its writes like those of AIO
         with open(here / "file", "ab") as appender:
             appender.write(DATA)
-        for offset, error in (2 * len(DATA), "Input/output"), (1 << 20, "quota"):  # short, then refused
-            with pytest.raises(OSError, match=error):
+        for offset in (2 * len(DATA), 1 << 20):  # a part of the first write would fit
+            with pytest.raises(OSError, match="quota"):
                 os.pwrite(writer.fileno(), bytes(128 << 10), offset)
             assert (here / "file").read_bytes().startswith(2 * DATA)
+        assert log.write(bytes(128 << 10)) < 64 << 10
         with pytest.raises(OSError, match="quota"):
             log.write(DATA)
         os.ftruncate(log.fileno(), 2)
