@@ -22,8 +22,8 @@ from keelfs.client.attr import Attr
 from keelfs.client.operations import KernelFiles
 
 PAGE_BYTES: Final = mmap.PAGESIZE
-#: The kernel splits a direct write after 256 pages, of which the first may be partial.
-_DIRECT_PART_MIN_BYTES: Final = 255 * 4096
+#: The kernel splits a direct write after 256 pages. This allows for a writev(2) whose segments have 512 bytes in two pages.
+_DIRECT_PART_MIN_BYTES: Final = 128 * 512
 #: How long an answer waits for a locked inode, and how long after its GETXATTR a write may take to arrive.
 _OWN_LOCK_S: Final = 0.01
 _WRITE_DUE_S: Final = 1.0

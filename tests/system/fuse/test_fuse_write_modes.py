@@ -354,6 +354,27 @@ def test_appends_stay_whole_while_other_descriptors_flush(paths: tuple[Path, Pat
     assert sorted(line in lines for line in paths[0].read_bytes().splitlines(keepends=True)) == [True] * 1000
 
 
+def test_a_direct_append_of_many_segments_stays_whole(paths: tuple[Path, Path], opened: Opener) -> None:
+    """Each segment counts as at least one page, so the kernel splits such a call long before 1 MiB."""
+    lines = [[letter * 600] * 299 + [letter * 599 + b"\n"] for letter in (b"a", b"b")]
+    fds = [opened(path, os.O_WRONLY | os.O_APPEND) for path in paths]
+    with ThreadPoolExecutor(4) as pool:
+        writers = [
+            pool.submit(lambda fd, line: [os.writev(fd, line) for _ in range(60)], *each)
+            for each in zip(fds, lines, strict=True)
+        ]
+
+        def flush(fd: int) -> None:
+            while not all(writer.done() for writer in writers):
+                os.close(os.dup(fd))
+
+        list(pool.map(flush, fds))
+    for fd in fds:
+        os.fsync(fd)
+    whole = [b"".join(line) for line in lines]
+    assert [line in whole for line in paths[0].read_bytes().splitlines(keepends=True)] == [True] * 120
+
+
 def test_a_synchronous_append_from_memory_that_is_not_resident_stays_whole(paths: tuple[Path, Path], opened: Opener) -> None:
     """The newest kernels split a write wherever its source faults."""
     lines = [letter * 89_999 + b"\n" for letter in (b"a", b"b")]
