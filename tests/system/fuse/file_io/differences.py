@@ -140,9 +140,9 @@ DIFFERENCES: Final = (
         "ENOTSUP",
     ),
     Difference(
-        "with pyfuse3, any append of over 256 pages or segments on an uncached descriptor can be torn",
+        "with pyfuse3, any direct append of over 256 pages or segments can be torn",
         "pyfuse3 does not pass the flags of a WRITE on, so each may be synchronous",
-        lambda now: now.driver == "pyfuse3" and now.bypasses_page_cache and now.is_split_direct_write,
+        lambda now: now.driver == "pyfuse3" and now.is_split_direct_write,
         Remedy.MAY_TEAR,
     ),
     Difference(
