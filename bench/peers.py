@@ -43,8 +43,8 @@ def parser_for(
     add(
         "--home",
         type=Path,
-        default=Path(__file__).with_name("peers-state"),
-        help="directory for caches, on the disk to measure",
+        default=Path("/var/cache/keelfs-bench"),
+        help="directory for caches, on the disk to measure; all users must be able to enter it. Default: %(default)s",
     )
     if can_record:
         add("--record", action="store_true", help="write the figures into the documents")
@@ -115,7 +115,7 @@ def versions(options: argparse.Namespace, juicefs: str, *others: str) -> str:
 
 def origins(options: argparse.Namespace) -> str:
     """Return the sentence that says who built the programs."""
-    return f"Origins: {options.origins}."
+    return f"Origins: {options.origins}. The programs ran as a plain user in a team's directory."
 
 
 def exit_code(compare: Callable[[argparse.Namespace], None], options: argparse.Namespace) -> int:

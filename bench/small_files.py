@@ -23,7 +23,7 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Final, TypeVar
 
-from bench import charts, metadata, peers, scenario
+from bench import charts, colleague, metadata, peers, scenario
 from bench.models import jobs, samples
 from bench.programs import BenchError, run
 from bench.recording import DOCUMENT, record, recorded
@@ -79,12 +79,13 @@ class Bench:
     def new_directory(self, mount: Path) -> Path:
         """Create a directory with an unused name in `mount`."""
         directory = mount / f"work-{next(self._numbers)}"
-        directory.mkdir()
+        colleague.make_directory(directory)
         return directory
 
     def load(self, mount: Path, threads: int, count: int, phases: Sequence[str]) -> list[float]:
         """Run phases of mdload, and return each phase's seconds per operation."""
         command = [
+            *colleague.PREFIX,
             str(metadata.build(self.home)),
             str(self.new_directory(mount)),
             str(threads),
@@ -118,10 +119,11 @@ def epochs(bench: Bench) -> Iterator[Row]:
         with system.scope():
             return _epoch_s(system.add_mount("new") / "samples", count, timed)
 
+    colleague.share(local)
     fill(local, 1)
     for system, writers in ((keelfs, _READERS), (bench.juicefs, 16)):
         with system.scope():
-            (root := system.add_mount("writer") / "samples").mkdir()
+            colleague.make_directory(root := system.add_mount("writer") / "samples")
             fill(root, writers)
     # JuiceFS fetches each file separately, so its rate is steady and a partial epoch is enough.
     own, peer = in_turns(bench.rounds, partial(first_s, keelfs, count), partial(first_s, bench.juicefs, bench.scaled(1000)))
@@ -138,16 +140,18 @@ def imports(bench: Bench) -> Iterator[Row]:
     installed = Path(str(distribution("numpy").locate_file("")))
 
     def import_s(packages: Path) -> float:
-        return float(run(["env", "-i", f"PYTHONPATH={packages}", sys.executable, "-S", "-c", _IMPORT]))
+        python = os.path.realpath(sys.executable)  # the checkout may be private
+        return float(run([*colleague.PREFIX, "env", "-iC/", f"PYTHONPATH={packages}", python, "-S", "-c", _IMPORT]))
 
     def once() -> tuple[float, float, float]:
         with keelfs.scope():
             packages = keelfs.add_mount("new") / "packages"
             return import_s(packages), import_s(packages), import_s(local)
 
+    colleague.share(local)
     for name in ("numpy", "numpy.libs"):
         shutil.copytree(installed / name, local / name)
-    import_s(local)  # compiles the modules
+    run([sys.executable, "-m", "compileall", "-q", str(local)])
     with keelfs.scope():
         shutil.copytree(local, keelfs.add_mount("writer") / "packages")
         keelfs.barrier()
@@ -175,14 +179,15 @@ def writes(bench: Bench) -> Iterator[Row]:
     def once(mount: Path) -> tuple[float, float]:
         (write_s,) = bench.load(mount, 1, 2000, ["write4k"])
         work, began_s = bench.new_directory(mount), time.perf_counter()
-        run(["tar", "-xf", str(archive), "-C", str(work)])
+        run([*colleague.PREFIX, "tar", "-xf", str(archive), "-C", str(work)])
         run(["sync", str(work)])
         return write_s, (time.perf_counter() - began_s) / files
 
     keelfs.add_volume("limited")
-    run([*_KEELFS, "quota", "set", keelfs.url("limited"), "--user=0", "--bytes=1TiB", "--inodes=100M"])
-    takeover = keelfs.add_mount("takeover", f"--state-dir={bench.new_directory(bench.home)}")
+    run([*_KEELFS, "quota", "set", keelfs.url("limited"), f"--user={colleague.UID}", "--bytes=1TiB", "--inodes=100M"])
+    takeover = keelfs.add_mount("takeover", f"--state-dir={bench.home}/takeover.state")
     mounts = (keelfs.mount, takeover, keelfs.add_mount("limited", where="limited"))
+    colleague.share(mounts[-1])
     results = in_turns(bench.rounds, *[partial(once, mount) for mount in mounts])
     own, resumable, limited = ([*zip(*rounds, strict=True)] for rounds in results)
     for index, title in enumerate(("create, write 4 KiB and close", "`tar x`")):

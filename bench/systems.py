@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+from bench import colleague
 from bench.nodes import ThreeNodes
 from bench.processes import with_descendants
 from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
@@ -43,6 +44,11 @@ class Setup(NamedTuple):
     def trash_days(self) -> int:
         """The default of both systems; JuiceFS had no trash before 1.0."""
         return 0 if self.version.startswith("0.") else 1
+
+    @property
+    def has_acls(self) -> bool:
+        """Whether JuiceFS has ACLs, which came with 1.2."""
+        return not self.version.startswith(("0.", "1.0.", "1.1."))
 
 
 def with_juicefs(home: Path, program_path: str) -> Setup:
@@ -86,6 +92,7 @@ class System(ABC):
         if self.home.exists():
             raise BenchError(f"{self.home} belongs to another run; if that has ended, remove the directory")
         self.mount.mkdir(parents=True)
+        self._setup.home.chmod(0o755)  # a temporary directory is private
         self._started.callback(shutil.rmtree, self.home, ignore_errors=True)
         if self._setup.s3:
             os.environ.update(AWS_ACCESS_KEY_ID="bench", AWS_SECRET_ACCESS_KEY="bench", AWS_EC2_METADATA_DISABLED="true")
@@ -143,7 +150,7 @@ class System(ABC):
 
 class Local(System):
     def _start(self) -> None:
-        """A local directory needs no setup."""
+        colleague.share(self.mount)
 
     def barrier(self) -> None:
         run(["sync", "--file-system", str(self.mount)])
@@ -155,7 +162,7 @@ class KeelFS(System):
 
     def _start(self) -> None:
         self._start_volume()
-        self.add_mount(self.mount.name)
+        colleague.share(self.add_mount(self.mount.name))
 
     def _start_volume(self) -> None:
         with mock.patch.dict(os.environ, PYTHONPATH=str(self._setup.checkout)):
@@ -213,8 +220,10 @@ class JuiceFS(System):
         if self._s3:
             store = ["--storage", "minio", "--bucket", f"http://{self._s3}/bench"]
             store += ["--access-key", os.environ["AWS_ACCESS_KEY_ID"], "--secret-key", os.environ["AWS_SECRET_ACCESS_KEY"]]
+        if self._setup.has_acls:
+            store.append("--enable-acl")
         run([self._setup.juicefs, "format", *store, *(["--trash-days", str(days)] if days else []), self._meta, "juicefs"])
-        self.add_mount(self.mount.name)
+        colleague.share(self.add_mount(self.mount.name), acl=self._setup.has_acls)
 
     def add_mount(self, name: str) -> Path:
         """Mount until the system stops, or its `scope` ends."""

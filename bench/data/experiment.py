@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
+from bench import colleague
 from bench.data.lock_time import LockTime
 from bench.data.meter import Meter, Sample, profiled
 from bench.models import jobs
@@ -96,7 +97,7 @@ class Experiment:
         results = {}
         with self._storage(system) as cache:
             with self._mounted(system, cache) as (root, meter):
-                (root / folder).mkdir()
+                colleague.make_directory(root / folder)
                 results["write"] = self._run(system, "write", meter, root / folder, is_wanted="write" in cases)
             shutil.rmtree(cache, ignore_errors=True)
             if "uncached" in cases:

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench import peers
+from bench import colleague, peers
 from bench.dlio.workloads import TRAININGS, Dlio, Epoch, Training, size_of
 from bench.models.jobs import drop_pages
 from bench.models.juicefs import start_juicefs
@@ -62,7 +62,7 @@ class Experiment:
     def training(self, training: Training) -> Iterator[str]:
         """Yield the workload's row."""
         training = replace(training, files=max(1, round(training.files * self._site.settings.scale)))
-        local = self._site.fresh(training.name)
+        local = self._local_directory(training.name)
         self._dlio.generate(training, local)
         for mount in self._mounts.values():
             with self._site.scope():
@@ -79,6 +79,12 @@ class Experiment:
         shutil.rmtree(local)
         yield _row(training.title, cells, counts, ceiling)
 
+    def _local_directory(self, name: str) -> Path:
+        directory = self._site.fresh(name)
+        directory.mkdir()
+        colleague.share(directory)
+        return directory
+
     def _epoch(self, system: str, training: Training, local: Path, count: float) -> Epoch:
         with self._cold(system, size_of(local / "train")) as root:
             epoch = self._dlio.train(training, root / local.name, count)
@@ -87,7 +93,7 @@ class Experiment:
 
     def checkpoint(self) -> Iterator[str]:
         """Yield the rows for saving and for loading."""
-        parameters, local = round(_PARAMETERS * self._site.settings.scale), self._site.fresh(_LLAMA)
+        parameters, local = round(_PARAMETERS * self._site.settings.scale), self._local_directory(_LLAMA)
         saves_s = [self._dlio.save_s(parameters, local)]
         _evict(local)
         loads_s, size = [self._dlio.load_s(local)], size_of(local)

@@ -10,6 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
+from bench import colleague
 from bench.programs import run
 
 
@@ -86,7 +87,7 @@ class Dlio:
 
     def load_s(self, folder: Path) -> float:
         """Load a checkpoint with PyTorch, because DLIO 2.0.0 only saves them."""
-        return float(run([self.python, "-c", _LOAD, *map(str, sorted(folder.iterdir()))]))
+        return float(run([*colleague.PREFIX, self.python, "-c", _LOAD, *map(str, sorted(folder.iterdir()))]))
 
     def _run(self, training: Training, data: Path, *more: str) -> dict[str, Any]:
         """Run DLIO in a temporary directory. Returns its reports by their names."""
@@ -95,11 +96,12 @@ class Dlio:
         settings += ["workflow.checkpoint=False", "checkpoint.model_size=0", "checkpoint.layer_parameters=[]"]
         settings += ["output.folder=.", *training.changes, *more]
         with tempfile.TemporaryDirectory(prefix="keelfs-dlio-") as home:
+            colleague.share(Path(home))
             # Stub out this tool of NVIDIA's DALI. The generator calls it, but only DALI reads its indexes.
             Path(home, "tfrecord2idx").symlink_to("/bin/true")
-            command = ["env", "-C", home, f"PATH={home}:{os.environ['PATH']}", "DFTRACER_ENABLE=0", self.python]
+            command = ["env", "-C", home, f"HOME={home}", f"PATH={home}:{os.environ['PATH']}", "DFTRACER_ENABLE=0", self.python]
             command += ["-m", "dlio_benchmark.main", f"workload={training.name}_h100"]
-            run([*command, *(f"++workload.{setting}" for setting in settings)])
+            run([*colleague.PREFIX, *command, *(f"++workload.{setting}" for setting in settings)])
             return {report.stem: json.loads(report.read_text()) for report in Path(home).glob("*.json")}
 
 

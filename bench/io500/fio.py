@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from bench import colleague
 from bench.programs import BenchError, spawn, stop
 
 _COMMON: Final = ("thread", "openfiles=1", "file_service_type=sequential", "fallocate=none", "invalidate=0", "fadvise_hint=0")
@@ -40,8 +41,18 @@ def prepared(jobs: Sequence[Job]) -> Iterator[Callable[[], None]]:
     """Yield a function that runs the jobs to completion. Raises BenchError if a job fails or transfers too few bytes."""
     with contextlib.ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-fio-", dir="/dev/shm")))
+        colleague.share(home)
         arrivals, gate, log = _fifo(stack, home / "arrivals"), _fifo(stack, home / "gate"), home / "log"
-        command = ["env", "-C", str(home), "fio", "--output-format=json", "--output=report", "--alloc-size=131072"]
+        command = [
+            *colleague.PREFIX,
+            "env",
+            "-C",
+            str(home),
+            "fio",
+            "--output-format=json",
+            "--output=report",
+            "--alloc-size=131072",
+        ]
         options = [*_COMMON, "disk_util=0", "exec_prerun=echo >arrivals; read go <gate", "exec_postrun=echo >arrivals; true"]
         for rank, job in enumerate(jobs):
             (home / str(rank)).symlink_to(_make_placeholders(home / f"{rank}.local", job))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from bench import processes
+from bench import colleague, processes
 from bench.io500 import fio
 from bench.models.jobs import drop_pages
 from bench.programs import BenchError, run
@@ -81,7 +81,7 @@ def jobs(pattern: Pattern, phase: str, roots: Sequence[Path]) -> Iterator[fio.Jo
 def measure(system: System, pattern: Pattern, roots: Sequence[Path]) -> Iterator[tuple[str, Sample]]:
     """Run the phases in `roots`, a new directory. Raises BenchError if a file is missing, wrong or left over."""
     for job in jobs(pattern, pattern.phases[0], roots):
-        job.directory.mkdir(parents=True, exist_ok=True)
+        colleague.make_directory(job.directory)
     system.barrier()
     for phase in pattern.phases:
         work = list(jobs(pattern, phase, roots))

@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 
+from bench import colleague
 from bench.job.workload import Job, Rank
 
 
@@ -54,6 +55,7 @@ class RealCalls:
 
 async def _serve(mount: str, number: str, *job: str) -> None:
     rank = Rank(int(number), Job(*map(int, job)), RealCalls(mount))
+    colleague.become()
     for line in sys.stdin:
         print(await rank.run(*line.split()), flush=True)
 

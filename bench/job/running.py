@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import IO, Final, NamedTuple
 
+from bench import colleague
 from bench.job import counters
 from bench.job.workload import Job, Outcome
 from bench.nodes import LEADER
@@ -49,6 +50,9 @@ class _CountedKeelFS(KeelFS3):
 class _OnlyServers(KeelFS3):
     def _start(self) -> None:
         self._start_volume()
+        with self.scope():
+            colleague.share(self.add_mount(self.mount.name))
+            self.barrier()
 
 
 class RunningJob:

@@ -195,7 +195,13 @@ class SimulatedKernel:
 
     async def _check_permission(self, directory: int) -> None:
         await asyncio.sleep(0)  # a real mount receives invalidations between two requests of the kernel
-        await self._getattr(directory)
+        attr = await self._call(self._files.attributes.getattr, directory, None)
+        if attr.fields.uid != CALLER.get().uid:
+            try:
+                await self._call(self._files.attributes.getxattr, directory, b"system.posix_acl_access", CALLER.get())
+            except OSError as error:
+                if error.errno != errno.ENODATA:
+                    raise
 
     async def _getattr(self, ino: int) -> None:
         await self._call(self._files.attributes.getattr, ino, None)

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
+from bench import colleague
 from bench.job import counters
 from bench.job.simulated_kernel import CALLER, SimulatedKernel
 from bench.job.workload import Job, Rank
@@ -68,7 +69,7 @@ async def _serve(url: VolumeUrl, first: int, stride: int, *sizes: int) -> None:
         ranks.extend(Rank(rank, job, kernel) for rank in range(number, job.ranks, job.mounts))
 
     async def run(pid: int, rank: Rank, phase: str, step: str) -> None:
-        CALLER.set(Caller(0, 0, pid))
+        CALLER.set(Caller(colleague.UID, colleague.UID, pid))
         print(await rank.run(phase, step), flush=True)
 
     gc.disable()  # a collection would pause all mounts until their leases expire

@@ -1,4 +1,4 @@
-"""File workloads, each run in a separate process. Readers verify a sample of every read."""
+"""File workloads, each run in a separate process, as the colleague. Readers verify a sample of every read."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
+from bench import colleague
 from bench.programs import BenchError
 
 Job = Callable[[], None]
@@ -118,6 +119,7 @@ def run_in_parallel(jobs: Sequence[Job]) -> list[tuple[float, float]]:
     barrier = context.Barrier(len(jobs))
 
     def work(job: Job, result_pipe: Connection) -> None:
+        colleague.become()
         barrier.wait()
         began = time.monotonic()
         job()

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from bench import colleague
 from bench.models.link import META, STORE
 from bench.models.site import CACHE_MIB, KEY, Site
 from bench.processes import with_descendants
@@ -23,6 +24,8 @@ def start_juicefs(site: Site, *extra_options: str) -> tuple[str, Callable[..., l
     site.await_port(META, 6379, site.start("metadata", META, redis))
     meta = f"redis://{site.lab.address[META]}:6379/1"
     store = ["--storage", "minio", "--bucket", f"{site.endpoint}/juicefs", "--access-key", KEY, "--secret-key", KEY]
+    if setup.has_acls:
+        store.append("--enable-acl")
     run([*site.lab.prefix(STORE), setup.juicefs, "format", *store, meta, "bench"])
     quiet = ["--no-usage-report", "--no-syslog", *(["--backup-meta", "0"] if setup.trash_days else [])]
 
@@ -36,4 +39,6 @@ def start_juicefs(site: Site, *extra_options: str) -> tuple[str, Callable[..., l
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), os.getpriority(os.PRIO_PROCESS, 0))
         return mountpoints
 
+    with site.scope():
+        colleague.share(*mount([STORE]), acl=setup.has_acls)
     return f"JuiceFS {setup.version}", mount

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from bench import colleague
 from bench.models import jobs
 from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
@@ -145,6 +146,9 @@ class Site:
 
     def format(self, volume: str, *options: str, endpoint: str = "") -> None:
         self.keelfs(STORE, "format", self.url(volume), f"--store=s3://keelfs?endpoint={endpoint or self.endpoint}", *options)
+        keys = [option for option in options if option.startswith("--key-file")]
+        with self.scope():
+            colleague.share(*self.mount([STORE], *keys, volume=volume))
 
     def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME, cache: Path | None = None) -> list[Path]:
         """Mount KeelFS on each host, and return the mountpoints. Each mount gets an empty cache unless `cache` is given."""
@@ -223,5 +227,6 @@ def running(settings: Settings) -> Iterator[Site]:
     with contextlib.ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="models-", dir=settings.home))
         stack.callback(shutil.rmtree, home, ignore_errors=True)
+        home.chmod(0o755)
         lab = stack.enter_context(Lab([STORE, META], [f"host{number}" for number in range(settings.mounts)]))
         yield Site(settings, home, lab, stack)

@@ -95,6 +95,7 @@ def test_every_part_of_the_data_benchmark_is_documented():
 @pytest.mark.needs("fuse")
 @pytest.mark.full
 def test_every_part_of_the_data_benchmark_runs(home):
+    home.chmod(0o755)
     require(*programs.NEEDS)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--systems=keelfs", "--rounds=1", "--scale=0.02"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -9,16 +10,20 @@ from pathlib import Path
 
 import pytest
 
+from bench import colleague
 from bench.io500 import fio
 from bench.io500.patterns import PATTERNS, Pattern, Sample, jobs
 from bench.io500.table import table
 from bench.programs import BenchError
+from tests.kit.needs import require
 from tests.kit.stores import emulators
 
 LARGE, SHARED, EMPTY, SMALL = (replace(pattern, count=3) for pattern in PATTERNS)
 
 
 def run_phase(pattern: Pattern, phase: str, root: Path) -> None:
+    require("other-users")
+    colleague.share(root)
     work = list(jobs(pattern, phase, [root, root]))
     for job in work:
         job.directory.mkdir(exist_ok=True)
@@ -47,31 +52,40 @@ def test_the_io500_benchmark_scores_two_read_epochs_by_their_total_time() -> Non
 
 @pytest.mark.full
 @pytest.mark.parametrize("phase", SMALL.phases[1:])
-def test_the_io500_benchmark_fails_if_a_file_is_missing(phase: str, tmp_path: Path) -> None:
-    run_phase(SMALL, "write", tmp_path)
-    (tmp_path / "shared/rank2.1").unlink()
+def test_the_io500_benchmark_fails_if_a_file_is_missing(phase: str, home: Path) -> None:
+    run_phase(SMALL, "write", home)
+    (home / "shared/rank2.1").unlink()
     with pytest.raises(BenchError, match="No such file"):
-        run_phase(SMALL, phase, tmp_path)
+        run_phase(SMALL, phase, home)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("pattern", [LARGE, SHARED, SMALL], ids=lambda pattern: pattern.name)
 @pytest.mark.parametrize("end", [b"", b"?"], ids=["missing", "wrong"])
-def test_the_io500_benchmark_detects_a_corrupt_last_byte(pattern: Pattern, end: bytes, tmp_path: Path) -> None:
-    run_phase(pattern, "write", tmp_path)
-    run_phase(pattern, "read", tmp_path)
-    file = max(tmp_path.glob("*/*"))
+def test_the_io500_benchmark_detects_a_corrupt_last_byte(pattern: Pattern, end: bytes, home: Path) -> None:
+    run_phase(pattern, "write", home)
+    run_phase(pattern, "read", home)
+    file = max(home.glob("*/*"))
     file.write_bytes(file.read_bytes()[:-1] + end)
     with pytest.raises(BenchError):
-        run_phase(pattern, "read", tmp_path)
+        run_phase(pattern, "read", home)
+
+
+@pytest.mark.full
+def test_fio_runs_as_the_colleague_below_a_default_acl(home: Path) -> None:
+    run_phase(SMALL, "write", home)
+    file = home / "shared/rank0.0"
+    assert (file.stat().st_uid, file.stat().st_gid) == (colleague.UID, colleague.TEAM)
+    assert "system.posix_acl_access" in os.listxattr(file)
 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_the_io500_benchmark_measures_every_phase(tmp_path: Path) -> None:
+def test_the_io500_benchmark_measures_every_phase(home: Path) -> None:
+    home.chmod(0o755)
     emulators.install()
-    options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={tmp_path}", f"--minio={emulators.PREFIX}/bin/minio"
+    options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={home}", f"--minio={emulators.PREFIX}/bin/minio"
     process = subprocess.run([sys.executable, "-m", "bench.io500", *options], capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stderr
     assert all(f"| {pattern.title}: {phase} |" in process.stdout for pattern in PATTERNS for phase in pattern.phases)
-    assert not list(tmp_path.glob("io500-*"))
+    assert not list(home.glob("io500-*"))

@@ -51,21 +51,23 @@ def test_the_job_benchmark_reports_measurements_only_for_finished_phases() -> No
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_the_job_benchmark_measures_every_phase(tmp_path: Path) -> None:
+def test_the_job_benchmark_measures_every_phase(home: Path) -> None:
     emulators.install()
+    home.chmod(0o755)
     command = [sys.executable, "-m", "bench.job", "--systems=keelfs,simulated", "--mounts=2", "--steps=1", "--pause=0"]
-    command += [f"--home={tmp_path}", f"--chart={tmp_path}/job.svg", f"--minio={emulators.PREFIX}/bin/minio"]
+    command += [f"--home={home}", f"--chart={home}/job.svg", f"--minio={emulators.PREFIX}/bin/minio"]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stderr
     assert all(process.stdout.count(f"| {phase} | 2 |") == 2 for phase in PHASES)
     assert all(f"| failover | 2 {kind} |" in process.stdout for kind in ("real", "simulated"))
-    assert [path.name for path in tmp_path.iterdir()] == ["job.svg"]
+    assert [path.name for path in home.iterdir()] == ["job.svg"]
 
 
 @pytest.mark.full
 @pytest.mark.needs("fuse")
-def test_the_job_benchmark_fails_if_a_phase_does_not_finish(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "bench.job", "--systems=simulated", "--mounts=2", "--limit=0", f"--home={tmp_path}"]
+def test_the_job_benchmark_fails_if_a_phase_does_not_finish(home: Path) -> None:
+    home.chmod(0o755)
+    command = [sys.executable, "-m", "bench.job", "--systems=simulated", "--mounts=2", "--limit=0", f"--home={home}"]
     process = subprocess.run([*command, "save"], capture_output=True, text=True, check=False)
     assert "save did not finish" in process.stderr
     assert process.returncode == 1

@@ -66,6 +66,7 @@ def test_readers_notice_wrong_bytes(tmp_path):
 def tiny_run(home, *parts):
     """Run `parts` at a tiny scale, and return the output. MinIO comes from the cache of the Kubernetes tests."""
     require(*programs.NEEDS)
+    home.chmod(0o755)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--juicefs=none", "--mounts=2", "--scale=0.02"]
     process = subprocess.run(

@@ -1,0 +1,47 @@
+"""The user whose programs the benchmarks measure: a member of a team, in a directory that somebody else owns.
+
+The user's rights come from a supplementary group and a default ACL, as docs/guides/slurm.md sets them up. Root would skip the
+permission checks, and with them the reads of ACLs.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from bench.programs import BenchError, run
+
+UID: Final = 4002
+TEAM: Final = 5199
+#: Runs the command that follows as the colleague.
+PREFIX: Final = ("setpriv", f"--reuid={UID}", f"--regid={UID}", f"--groups={TEAM}")
+
+
+def become() -> None:
+    """Switch this process to the colleague for good."""
+    os.setgroups([TEAM])
+    os.setgid(UID)
+    os.setuid(UID)
+
+
+def share(directory: Path, *, acl: bool = True) -> None:
+    """Give the team a directory, and with `acl` all that is created below it. Raises BenchError if it is out of their reach."""
+    os.chown(directory, -1, TEAM)
+    directory.chmod(0o2775)
+    if acl:
+        run(["setfacl", "--default", "--modify", f"group:{TEAM}:rwx", str(directory)])
+    if subprocess.call([*PREFIX, "test", "-w", directory]):
+        raise BenchError(
+            f"user {UID}, who runs the programs, cannot reach {directory}; choose a --home that all users can enter"
+        )
+
+
+def make_directory(path: Path) -> None:
+    """Create a directory for the team below a shared one, also on a file system without ACLs."""
+    path.mkdir(parents=True, exist_ok=True)
+    mode = path.stat().st_mode
+    if not mode & stat.S_IWGRP:
+        path.chmod(mode | stat.S_IWGRP)
