@@ -1,4 +1,7 @@
-"""Finds the processes of the batch job in which a mount was started, by the job's ID in their environment."""
+"""Finds the processes of the batch job in which a mount was started, by the job's ID in their environment.
+
+All IDs of processes and their groups are those of /proc, which may belong to an outer PID namespace.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+from keelfs.base.process_ids import id_in_proc
 
 #: The variables that identify a job in Slurm, PBS, LSF, Grid Engine, Flux and HTCondor. Elsewhere, users set KEELFS_JOB.
 _VARIABLES: Final = (
@@ -47,11 +52,14 @@ def own_job() -> BatchJob | None:
     With `keelfs mount -d`, the first call must happen before the parent process exits. This process has called setsid(2), so
     only the parent is still in the job's process group.
     """
-    for pid in lineage(os.getpid()):
+    mount = running(id_in_proc(os.getpid()))
+    if mount is None:
+        return None
+    for pid in lineage(mount.pid):
         for variable in _environment(pid):
             if variable.startswith(_VARIABLES):
-                starter = running(os.getppid()) if os.getsid(0) == os.getpid() else None
-                return BatchJob(variable, os.getpgrp() if starter is None else starter.group)
+                starter = running(mount.parent) if os.getsid(0) == os.getpid() else None
+                return BatchJob(variable, (starter or mount).group)
     return None
 
 
@@ -60,7 +68,7 @@ def running(pid: int) -> JobProcess | None:
     try:
         lines = Path(f"/proc/{pid}/status").read_bytes().split(b"\n")
         fields = {words[0]: words[1] for words in map(bytes.split, lines) if len(words) > 1}
-        group = os.getpgid(pid)
+        group = int(fields.get(b"NSpgid:") or os.getpgid(pid))
     except OSError:
         return None
     if fields[b"State:"] == b"Z" and fields[b"Threads:"] == b"1":

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from keelfs.base.process_ids import id_in_proc
 from keelfs.fuseclient.job import BatchJob, JobProcess, lineage, own_job, running
 
 #: Sent between the processes of one mount. Linux does not use this signal, and schedulers have no name for it.
@@ -76,17 +77,18 @@ def _wait_predicate(job: BatchJob, received: signal.struct_siginfo) -> Callable[
     - A signal from a living ancestor of the mount waits only for that ancestor's descendants. Waiting for srun(1) or other
       tasks could deadlock: they may be waiting for the ancestor, which may be waiting for the mount.
     """
-    sender = running(received.si_pid)
+    own_pid, sender_pid = id_in_proc(os.getpid()), id_in_proc(received.si_pid)
+    sender = running(sender_pid)
     if sender is not None and _is_mount_process(sender):  # the holder forwards a signal that it has already delayed
         return lambda _: False
     # If the sender is not in /proc, it is a terminal (si_code > 0), a process that has exited, or a scheduler that is hidden by
     # the /proc option hidepid.
     is_from_scheduler = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
-    shells = lineage(os.getpid() if sender is None else sender.pid)
-    is_from_ancestor = received.si_pid in lineage(os.getpid())
+    shells = lineage(own_pid if sender is None else sender.pid)
+    is_from_ancestor = sender_pid in lineage(own_pid)
 
     def is_unrelated(pid: int) -> bool:
-        return is_from_ancestor and received.si_pid not in lineage(pid) and running(received.si_pid) is not None
+        return is_from_ancestor and sender_pid not in lineage(pid) and running(sender_pid) is not None
 
     def is_awaited(pid: int) -> bool:
         process = running(pid)

@@ -293,6 +293,7 @@ class Attach(_message.Message):
     SEEN_FILES_FIELD_NUMBER: _builtins.int
     LAST_LEADERSHIP_FIELD_NUMBER: _builtins.int
     WAS_PROXIED_FIELD_NUMBER: _builtins.int
+    PID_NAMESPACE_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol, which is 1."""
     volume: _builtins.str
@@ -341,6 +342,8 @@ class Attach(_message.Message):
     """Attached.leadership of the client's last stream. A later leader checks that it began with the session and these versions."""
     was_proxied: _builtins.bool
     """Attached.proxied of that stream, which may then have shown the versions of later leaders too."""
+    pid_namespace: _builtins.int
+    """Identifies the client's machine and PID namespace, outside which the process IDs of its locks mean nothing."""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes that a resumed session has open."""
@@ -393,10 +396,11 @@ class Attach(_message.Message):
         seen_files: _abc.Iterable[Global___SeenFile] | None = ...,
         last_leadership: _builtins.str = ...,
         was_proxied: _builtins.bool = ...,
+        pid_namespace: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "last_leadership", b"last_leadership", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes", "was_proxied", b"was_proxied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "last_leadership", b"last_leadership", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes", "was_proxied", b"was_proxied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,6 +23,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.process_ids import id_in_proc, proc_path
+
 F_OFD_SETLKW: Final = 38
 #: The system call numbers of ftruncate, and of write, writev, pwrite64, pwritev, pwritev2 and io_submit. io_uring is not
 #: listed, because it can both truncate and write.
@@ -56,7 +58,7 @@ def is_dying(pid: int) -> bool:
     `pid` is its ID in our PID namespace, or 0 if it is not visible there. Such a thread never counts as dying.
     """
     try:
-        return parse_dying(Path(f"/proc/{pid}/status").read_text(errors="replace"))
+        return parse_dying(proc_path(pid, "status").read_text(errors="replace"))
     except OSError:
         return False
 
@@ -71,7 +73,7 @@ def state_in(status: Path) -> str:
 
 def is_busy(pid: int) -> bool:
     """Whether a thread may still have to process the answer that woke it. True for an invisible thread (`pid` 0)."""
-    return not pid or state_in(Path(f"/proc/{pid}/status")) == "R"
+    return not id_in_proc(pid) or state_in(proc_path(pid, "status")) == "R"
 
 
 def wait_until_run(pid: int, until_s: float) -> None:
@@ -83,7 +85,7 @@ def wait_until_run(pid: int, until_s: float) -> None:
     first_ns = None
     while time.monotonic() < until_s and is_busy(pid):
         try:
-            used_ns = int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[0])
+            used_ns = int(proc_path(pid, "schedstat").read_bytes().split()[0])
         except OSError:
             return
         if first_ns is None:
@@ -123,9 +125,9 @@ def _parse_stat_if_exiting(pid: int, parse: Callable[[str], bool]) -> bool:
     could deadlock: in many kernels, execve(2) closes files while it holds a lock that this read needs.
     """
     try:
-        if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():
+        if b"\nVmSize:" in proc_path(pid, "status").read_bytes():
             return False
-        return parse(Path(f"/proc/{pid}/stat").read_text(errors="replace"))
+        return parse(proc_path(pid, "stat").read_text(errors="replace"))
     except (OSError, ValueError, IndexError):
         return False
 
@@ -139,7 +141,7 @@ def parse_ofd_lock_wait(syscall: str) -> bool | None:
 
 
 def _syscall_of(pid: int) -> str:
-    return Path(f"/proc/{pid}/syscall").read_text()
+    return proc_path(pid, "syscall").read_text()
 
 
 async def waits_for_ofd_lock(pid: int) -> bool:
@@ -190,7 +192,7 @@ async def _sleeping_syscall(pid: int, timeout_s: float = 0.0) -> str:
 async def _stack_of(pid: int) -> str:
     """Read the kernel stack of a sleeping thread, which needs CAP_SYS_ADMIN. Empty on failure."""
     try:  # Read in a thread. The read waits for any execve(2) of the caller's process, which may wait for this mount.
-        return await asyncio.to_thread(Path(f"/proc/{pid}/stack").read_text)
+        return await asyncio.to_thread(proc_path(pid, "stack").read_text)
     except OSError:
         return ""
 
@@ -215,7 +217,7 @@ async def walks_path(pid: int) -> bool | None:
     Returns None if that is unknown. Reading the thread's stack needs CAP_SYS_ADMIN.
     """
     until_s = time.monotonic() + _SLEEP_TIMEOUT_S
-    while pid and is_busy(pid):  # the stack of a running thread is not reliable
+    while id_in_proc(pid) and is_busy(pid):  # the stack of a running thread is not reliable
         if time.monotonic() > until_s:
             return None
         await asyncio.sleep(_POLL_S)

@@ -40,7 +40,7 @@ class PageDrops:
         self._write = write
         self._queued: dict[Hashable, PageDrop] = {}  # by node id, or by node id and range
         self._writing: dict[Hashable, PageDrop] = {}
-        self._writers: dict[Hashable, int] = {}  # the native ID of the thread that writes each running drop
+        self._writers: dict[Hashable, Path] = {}  # the status file of the thread that writes each running drop
         self._deferred: set[Hashable] = set()
         self._changed = threading.Condition()  # held only briefly, never during a write
         self._finished = threading.Event()  # set at the end of each drop
@@ -100,7 +100,7 @@ class PageDrops:
                 if is_queued and (len(self._writing) == THREADS_MAX or not self._running):
                     return False
             # State D is the uninterruptible wait for a page. The state is empty if it cannot be read.
-            if thread is not None and state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", ""):
+            if thread is not None and state_in(thread) in ("D", ""):
                 return not is_queued  # a queued drop cannot begin before the running one has ended
             if thread is None and not is_queued:
                 return True
@@ -139,7 +139,8 @@ class PageDrops:
             thread.start()
 
     def _run(self) -> None:
-        while (next_drop := self._take()) is not None:
+        status_file = Path("/proc/thread-self/status").resolve()  # /proc may know this thread by another ID than we do
+        while (next_drop := self._take(status_file)) is not None:
             key, drop = next_drop
             is_mounted = self._write(drop.message)
             with self._changed:
@@ -151,14 +152,14 @@ class PageDrops:
                 self.close()
                 return
 
-    def _take(self) -> tuple[Hashable, PageDrop] | None:
+    def _take(self, status_file: Path) -> tuple[Hashable, PageDrop] | None:
         """Wait for a drop that may begin, and mark it as running. Returns None after `close`."""
         with self._changed:
             while self._running:
                 key = next((key for key in self._queued if key not in self._writing and key not in self._deferred), None)
                 if key is not None:
                     drop = self._writing[key] = self._queued.pop(key)
-                    self._writers[key] = threading.get_native_id()
+                    self._writers[key] = status_file
                     return key, drop
                 self._idle += 1
                 self._changed.wait()

@@ -492,11 +492,14 @@ def _copy_file_range_32(ctx: RouteContext, ino: int, r: codec.CopyFileRange, cal
 
 LOCK_RECORD: Final = 0
 LOCK_FLOCK: Final = 1
+#: Stands for a process outside our PID namespace, because the servers look for no deadlock of a lock without a process. No
+#: process has this ID (PID_MAX_LIMIT), so the kernel turns it into 0 for F_GETLK.
+_INVISIBLE_OWNER: Final = 1 << 22
 
 
 def _lock_range(r: codec.Lk) -> LockRange:
     kind = LOCK_FLOCK if r.lk_flags & p.LK_FLOCK else LOCK_RECORD
-    return LockRange(r.owner, kind, r.type, r.start, r.end, r.pid)
+    return LockRange(r.owner, kind, r.type, r.start, r.end, r.pid or _INVISIBLE_OWNER)
 
 
 def _getlk(ctx: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> Any:

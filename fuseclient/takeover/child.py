@@ -18,11 +18,11 @@ import signal
 import socket
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final, NoReturn
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.process_ids import id_in_proc, proc_path
 from keelfs.fuseclient import signals
 from keelfs.fuseclient.takeover.worker import Worker, exit_with_error, send_to_holder
 
@@ -94,10 +94,10 @@ class Child:
 
     def _is_zombie(self) -> bool:
         try:
-            state, parent = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[:2]
+            state, parent = proc_path(self.pid, "stat").read_text().rpartition(")")[2].split()[:2]
         except (OSError, ValueError):
             return False
-        return state == "Z" and int(parent) == os.getpid()
+        return state == "Z" and int(parent) == id_in_proc(os.getpid())
 
     def _has_message(self) -> bool:
         try:

@@ -1,8 +1,7 @@
 """The record of a running mount: a small JSON file in the runtime directory, beside the mount's log and socket.
 
-The record names the mount's process, so that `umount` can wait for the last upload. It also names the mount's credential files,
-so that a command that is given a path on the mount can use them. The record is only a hint, and is verified against the
-kernel's mount table and the process list.
+The mount's process keeps the record locked, so that `umount` can wait for the last upload, from any PID namespace. The record
+also names the mount's credential files, so that a command that is given a path on the mount can use them.
 """
 
 from __future__ import annotations
@@ -11,10 +10,13 @@ import contextlib
 import hashlib
 import json
 import os
-from dataclasses import asdict
+import time
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.process_ids import announce, announced, proc_path
 from keelfs.base.user_namespace import outer_user
 from keelfs.config.runtime_dir import runtime_dir
 from keelfs.config.user_home import user_home
@@ -24,6 +26,10 @@ if TYPE_CHECKING:
     from keelfs.client.session.node_note import NodeNote
     from keelfs.client.session.tls import ConnectionSecurity
     from keelfs.client.volume_url import VolumeUrl
+
+_POLL_S: Final = 0.01
+#: The descriptors of this process's own records. It must not open them again, because closing would release their locks.
+_own_records: Final[dict[Path, int]] = {}
 
 
 def _digest(mountpoint: Path) -> str:
@@ -67,15 +73,28 @@ def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> P
     return (directory or runtime_dir()) / f"{_digest(mountpoint)}.stat"
 
 
-def _start_ticks(pid: int) -> int:
-    """Return a process's start time in clock ticks since boot, by which callers detect a reused PID.
+@dataclass(frozen=True, slots=True)
+class MountProcess:
+    """The process of a mount, observed through its open record. `pid` is its ID in our PID namespace, or INVISIBLE."""
 
-    Raises OSError if the process is exiting or has exited.
-    """
-    process = Path("/proc", str(pid))
-    if not (process / "cmdline").read_bytes():  # an exiting process has released its memory
-        raise ProcessLookupError(pid)
-    return int((process / "stat").read_text().rpartition(")")[2].split()[19])  # proc_pid_stat(5): starttime
+    pid: int
+    record_fd: int
+
+    def is_running(self) -> bool:
+        """Return whether the process has neither exited nor begun to."""
+        # A killed process keeps its locks while one of its threads waits for the mount. But it has released its memory.
+        with contextlib.suppress(OSError):
+            if not proc_path(self.pid, "cmdline").read_bytes():
+                return False
+        return announced(self.record_fd) is not None
+
+    def exits_within(self, timeout_s: float) -> bool:
+        until_s = time.monotonic() + timeout_s
+        while announced(self.record_fd) is not None:
+            if time.monotonic() >= until_s:
+                return False
+            time.sleep(_POLL_S)
+        return True
 
 
 class MountRecord:
@@ -99,9 +118,7 @@ class MountRecord:
         files["token_file"] = access.token.path if access.token is not None else None
         credentials = {name: str(path) for name, path in files.items() if path is not None}
         with contextlib.suppress(OSError):  # the record is only a hint
-            pid = os.getpid()
-            record = {"pid": pid, "started": _start_ticks(pid), "url": url, "mountpoint": str(self._mountpoint)}
-            record["pid_namespace"] = os.readlink("/proc/self/ns/pid")
+            record: dict[str, object] = {"url": url, "mountpoint": str(self._mountpoint)}
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
             # Record where the mount saves its cluster's addresses, because a command with another home directory could not find
@@ -110,7 +127,16 @@ class MountRecord:
                 record["note"] = str(access.note.path)
             if state_dir is not None:
                 record["state_dir"] = os.path.abspath(state_dir)
-            self._path.write_text(json.dumps(record | {"credentials": credentials, "writes": writes}))
+            self._publish(json.dumps(record | {"credentials": credentials, "writes": writes}))
+
+    def _publish(self, text: str) -> None:
+        """Replace the record by a new file, which is locked before anyone sees it. A predecessor keeps its own lock."""
+        draft = self._path.with_suffix(".new")
+        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)  # private, so that no other user can lock it first
+        announce(fd)
+        os.write(fd, text.encode())
+        draft.replace(self._path)
+        _own_records[self._path] = fd
 
     def writes(self) -> bool:
         """Whether the mount was started read-write."""
@@ -137,38 +163,61 @@ class MountRecord:
         """Return the running mount's credential files, by setting name."""
         return dict(self._read().get("credentials", {})) if self.pid() is not None else {}
 
+    @contextlib.contextmanager
+    def process(self) -> Iterator[MountProcess | None]:
+        """Observe the process that serves the mountpoint now. Yields None if there is none."""
+        with contextlib.ExitStack() as stack:
+            process = None
+            with contextlib.suppress(OSError):
+                fd = stack.enter_context(self._opened())
+                if (pid := announced(fd)) is not None:
+                    process = MountProcess(pid, fd)
+            yield process if process is not None and process.is_running() else None
+
     def pid(self) -> int | None:
-        """The process that serves the mountpoint, if the record is valid."""
-        try:
-            record = self._read()
-            pid = int(record["pid"])
-            return pid if _start_ticks(pid) == record["started"] else None
-        except (OSError, ValueError, KeyError, TypeError):
-            return None
+        """Return the ID of the process that serves the mountpoint, which may be INVISIBLE, or None if there is none."""
+        with self.process() as process:
+            return None if process is None else process.pid
 
     def is_abandoned(self) -> bool:
-        """Return whether the mount's process is dead or exiting.
+        """Return whether the mount's process is dead or exiting."""
+        record = self._read()
+        if not record or "pid" in record:  # 0.4.0 wrote a number, and took no lock
+            return False
+        return self.pid() is None
 
-        In another PID namespace this cannot be checked, and the result is False.
-        """
-        return self._read().get("pid_namespace") == os.readlink("/proc/self/ns/pid") and self.pid() is None
-
-    def is_left_by(self, pid: int) -> bool:
-        """Return whether the process `pid` has exited without removing its record.
+    def is_left_by(self, process: MountProcess) -> bool:
+        """Return whether a process has exited without removing its record.
 
         That happens if it was killed, or failed to store its data.
         """
-        return self._read().get("pid") == pid and self.pid() is None
+        return not process.is_running() and self._is_file(process.record_fd)
 
     def remove(self) -> None:
-        """Remove the record, because this process no longer serves the mountpoint."""
-        if self.pid() == os.getpid():
+        """Remove the record, unless a successor has replaced it. The lock stays until this process exits."""
+        fd = _own_records.pop(self._path, None)
+        if fd is not None and self._is_file(fd):
             with contextlib.suppress(OSError):
                 self._path.unlink()
 
-    def _read(self) -> dict[str, Any]:
-        """The record, which is empty if its file is missing or incomplete."""
+    def _is_file(self, fd: int) -> bool:
         try:
-            return dict(json.loads(self._path.read_text()))
+            return os.path.samestat(os.fstat(fd), self._path.stat())
+        except OSError:
+            return False
+
+    @contextlib.contextmanager
+    def _opened(self) -> Iterator[int]:
+        if self._path in _own_records:
+            yield _own_records[self._path]
+            return
+        with self._path.open("rb") as file:
+            yield file.fileno()
+
+    def _read(self) -> dict[str, Any]:
+        """The record, which is empty if its file is missing or damaged."""
+        try:
+            with self._opened() as fd:
+                return dict(json.loads(os.pread(fd, os.fstat(fd).st_size, 0)))
         except (OSError, ValueError, TypeError):
             return {}

@@ -65,6 +65,7 @@ class ServingState(SessionOwner):
         tables = self.tables
         return Queries(
             tables.txn_with_snapshots,
+            tables.sessions,
             tables.interest,
             tables.open_files,
             authority,

@@ -43,7 +43,7 @@ from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_p
 from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
-from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
@@ -115,6 +115,7 @@ class Queries:
     """Answers reads for all sessions."""
 
     txn: WithSnapshots
+    sessions: Sessions
     interest: CacheInterest
     open_files: OpenFiles
     authority: Authority
@@ -426,7 +427,11 @@ def _get_lock(query: Queries, session: LiveSession, stream: Stream, request: met
         lock.type = F_UNLCK
     else:
         lock.type, lock.first, lock.last = conflict.type, conflict.first, conflict.last
-        lock.pid, lock.session = conflict.pid, conflict.session
+        lock.session = conflict.session
+        # In another namespace, the ID would name an unrelated process, which the program might then kill.
+        owner = query.sessions.get(conflict.session)
+        if owner is not None and owner.pid_namespace == session.pid_namespace:
+            lock.pid = conflict.pid
 
 
 def _lock_wait(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:

@@ -91,6 +91,7 @@ class LiveSession:
         "last_contact_s",
         "opened_index",
         "permit",
+        "pid_namespace",
         "process",
         "reports",
         "root",
@@ -117,6 +118,7 @@ class LiveSession:
         # Identify the client process, and its search for a node, that sent the last Attach to this leader. `require_current`
         # compares them to detect a stale attach.
         self.process = self.search = 0
+        self.pid_namespace = 0  # from that Attach
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.last_contact_s = last_contact_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
@@ -159,6 +161,7 @@ class LiveSession:
         """Record `attach` as the session's latest. Raises AttachRefused if it is stale."""
         self.require_current(attach)
         self.process, self.search, self.is_searching = attach.process, attach.search, True
+        self.pid_namespace = attach.pid_namespace
 
 
 class SessionLog(Protocol):

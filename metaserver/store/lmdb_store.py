@@ -34,6 +34,7 @@ import lmdb
 
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.log import get_logger
+from keelfs.base.process_ids import announce, lock_holder, process_text
 from keelfs.metaserver.store import data_file, disk_space, record
 from keelfs.metaserver.store.dense_writer import DenseWriter
 from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
@@ -479,11 +480,12 @@ def _take_lock(path: Path) -> int:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as e:
-        holder = os.pread(fd, 20, 0).decode("ascii", "replace").strip()
+        holder = lock_holder(fd)
         os.close(fd)
         if e.errno != errno.EWOULDBLOCK:
             raise StoreError(f"{path}: {os.strerror(e.errno or 0)}") from e
-        raise StoreBusy(f"{path.parent} is in use by process {holder or 'unknown'}") from e
+        raise StoreBusy(f"{path.parent} is in use by {process_text(holder)}") from e
+    announce(fd)
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd

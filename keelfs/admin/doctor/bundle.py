@@ -40,6 +40,7 @@ from keelfs.base.credentials_file import CREDENTIALS_VARIABLE
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
+from keelfs.base.process_ids import proc_path
 from keelfs.config.mounted import log_path
 from keelfs.config.settings import settings
 from keelfs.config.user_home import user_home
@@ -132,7 +133,7 @@ def _external_secrets(pids: list[int]) -> set[str]:
     lines = []
     for pid in pids:
         with contextlib.suppress(OSError):
-            lines += os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+            lines += os.fsdecode(proc_path(pid, "environ").read_bytes()).split("\0")
     defaults = (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config"), (KEYS_VARIABLE, ""))
     bucket_key_files = [path for folder in KEYS_FOLDERS for path in glob.glob(f"{os.path.expanduser(folder)}/*.env")]
     credential_files = [os.environ.get(variable) or user_home() / ".aws" / name for variable, name in defaults]

@@ -16,6 +16,7 @@ from keelfs.admin.node.local_plan import META
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.process_ids import INVISIBLE, proc_path
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
@@ -159,7 +160,7 @@ def _listen_address(data: Path) -> str:
         if data.name == META and (data.parent / "address").exists():
             with open(data.parent / "address") as file:
                 return file.read(_ADDRESS_CHARS_MAX).strip()
-        argv = Path(f"/proc/{processes.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
+        argv = proc_path(processes.holder(data / LOCK) or INVISIBLE, "cmdline").read_text().replace("=", "\0").split("\0")
         return argv[argv.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
     return ""
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import socket
 import time
 from collections.abc import Iterator
@@ -21,9 +20,9 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounted_at, mounts
-from keelfs.base.pidfd import pidfd_open
+from keelfs.base.process_ids import INVISIBLE, process_text
 from keelfs.base.wording import counted, size_text
-from keelfs.config.mounted import MountRecord, log_path, socket_path
+from keelfs.config.mounted import MountProcess, MountRecord, log_path, socket_path
 from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
@@ -74,12 +73,21 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     if mount is None or mount.fstype != FS_TYPE:
         raise ClientError(f"{mountpoint} is not a KeelFS mount", exit_code=ExitCode.USAGE)
     record = MountRecord(mountpoint)
-    pid = record.pid()
-    unmount(mountpoint, lazy=lazy, dead=record.is_abandoned())
-    if pid is not None and not lazy:
+    is_dead = record.is_abandoned()
+    with record.process() as process:
+        unmount(mountpoint, lazy=lazy, dead=is_dead)
+        if lazy or is_dead:
+            return
+        if process is None:
+            if not remaining_mounts(mount.device):
+                say(
+                    f"{mountpoint} is unmounted, but may still be storing data: its process belongs to another user, container "
+                    "or release, so this command cannot wait for it. Keep the machine running until that process has exited"
+                )
+            return
         try:
-            wait_until_stored(pid, mountpoint, mount.device)
-            require_clean_end(pid, mountpoint)
+            wait_until_stored(process, mountpoint, mount.device)
+            require_clean_end(process, mountpoint)
         finally:
             _report_set_aside_files(mountpoint)
 
@@ -92,48 +100,39 @@ def _report_set_aside_files(mountpoint: Path) -> None:
         listing.unlink()
 
 
-def require_clean_end(pid: int, mountpoint: Path) -> None:
+def require_clean_end(process: MountProcess, mountpoint: Path) -> None:
     """Raise ClientError if the mount's process has exited without storing everything."""
-    if MountRecord(mountpoint).is_left_by(pid):
+    if MountRecord(mountpoint).is_left_by(process):
         raise _data_loss_error(mountpoint)
 
 
-def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
+def wait_until_stored(process: MountProcess, mountpoint: Path, device: str) -> None:
     """Wait until all written data is stored. Raises ClientError with the reason if there is no progress."""
-    try:
-        process = pidfd_open(pid)
-    except ProcessLookupError:
+    if process.exits_within(NOTICE_S):
         return
-    with os.fdopen(process, "rb") as pidfd:
-        if _exits_within(pidfd.fileno(), NOTICE_S):
-            return
-        say(f"{mountpoint} is unmounted; waiting until all written data is stored ...")
-        last = None
-        started_s = last_progress_s = time.monotonic()
-        for status in _statuses(mountpoint):
-            now = time.monotonic()
-            if last is None or status.bytes < last.bytes or status.files < last.files:
-                last_progress_s = now
-            last = status
-            if status.lost:
-                raise _data_loss_error(mountpoint)
-            if status.stored or _exits_within(pidfd.fileno(), 0):
-                break
-            if status.failed or now - last_progress_s > STALLED_S:
-                raise _not_stored_error(pid, mountpoint, status)
-        if (
-            last is not None
-            and last.stored
-            and not _exits_within(pidfd.fileno(), NOTICE_S)
-            and _is_mounted_elsewhere(pid, mountpoint, device)
-        ):
-            return
-        if not _exits_within(pidfd.fileno(), END_S):
-            raise _still_running_error(pid, mountpoint, last, time.monotonic() - started_s)
-
-
-def _exits_within(process: int, timeout_s: float) -> bool:
-    return bool(select.select([process], [], [], timeout_s)[0])
+    say(f"{mountpoint} is unmounted; waiting until all written data is stored ...")
+    last = None
+    started_s = last_progress_s = time.monotonic()
+    for status in _statuses(mountpoint):
+        now = time.monotonic()
+        if last is None or status.bytes < last.bytes or status.files < last.files:
+            last_progress_s = now
+        last = status
+        if status.lost:
+            raise _data_loss_error(mountpoint)
+        if status.stored or process.exits_within(0):
+            break
+        if status.failed or now - last_progress_s > STALLED_S:
+            raise _not_stored_error(process.pid, mountpoint, status)
+    if (
+        last is not None
+        and last.stored
+        and not process.exits_within(NOTICE_S)
+        and _is_mounted_elsewhere(process.pid, mountpoint, device)
+    ):
+        return
+    if not process.exits_within(END_S):
+        raise _still_running_error(process.pid, mountpoint, last, time.monotonic() - started_s)
 
 
 def _statuses(mountpoint: Path) -> Iterator[StoringReport]:
@@ -148,6 +147,9 @@ def _statuses(mountpoint: Path) -> Iterator[StoringReport]:
 
 def _is_mounted_elsewhere(pid: int, mountpoint: Path, device: str) -> bool:
     """Return whether other mounts of the volume keep the process running, and if so, list them for the user."""
+    if pid == INVISIBLE:  # and so are the mounts of its namespace
+        say("all data is stored; the mount's process continues in another PID namespace")
+        return True
     locations = remaining_mounts(device)
     if locations:
         say(f"all data is stored; process {pid} continues, because the volume is still mounted on {'; '.join(locations)}")
@@ -158,8 +160,9 @@ def _not_stored_error(pid: int, mountpoint: Path, status: StoringReport) -> Clie
     reason = "the object store accepts no data" if status.connected else "the metadata service does not answer"
     files = counted(status.files, "file is", "files are")
     subject = f"{size_text(status.bytes)} in {files}" if status.files else "the last changes are"
+    keeper = f"Process {pid}" if pid else "Its process"
     return ClientError(
-        f"{mountpoint} is unmounted, but {subject} not stored, because {reason}. Process {pid} keeps "
+        f"{mountpoint} is unmounted, but {subject} not stored, because {reason}. {keeper} keeps "
         f"the data and retries: do not kill it{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
@@ -176,7 +179,8 @@ def _data_loss_error(mountpoint: Path) -> ClientError:
 def _still_running_error(pid: int, mountpoint: Path, status: StoringReport | None, waited_s: float) -> ClientError:
     stored = ", although all data is stored" if status is not None and status.stored else ""
     return ClientError(
-        f"{mountpoint} is unmounted, but process {pid} has not exited after {waited_s:.0f} s{stored}{_log_hint(mountpoint)}",
+        f"{mountpoint} is unmounted, but {process_text(pid)} has not exited after {waited_s:.0f} s"
+        f"{stored}{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
 

@@ -8,6 +8,7 @@ from typing import Final
 from keelfs.base.background import READY
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.process_ids import process_text
 from keelfs.config.mounted import MountRecord
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.status import read_status
@@ -20,7 +21,7 @@ def upgrade_mount(mountpoint: Path) -> str:
     """Upgrade a mount, wait until the new release serves it, and return a message for the user. Raises ClientError."""
     record = MountRecord(mountpoint)
     directory = record.state_dir()
-    if record.pid() is None:
+    if record.is_abandoned() or (directory is None and record.pid() is None):
         raise ClientError(f"{mountpoint} is not a running KeelFS mount of this user", exit_code=ExitCode.USAGE)
     if directory is None:
         raise ClientError(
@@ -37,4 +38,4 @@ def upgrade_mount(mountpoint: Path) -> str:
         reason = answer.decode("utf-8", "replace") or "it exited without a reason; see the mount's log"
         raise ClientError(f"the installed release did not start, so the old one still serves {mountpoint}: {reason}")
     status = read_status(directory)
-    return f"keelfs {status.version if status is not None else '?'} serves {mountpoint} now (process {record.pid()})"
+    return f"keelfs {status.version if status is not None else '?'} serves {mountpoint} now ({process_text(record.pid())})"

@@ -36,6 +36,7 @@ from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import try_lock
+from keelfs.base.process_ids import announce, process_text
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
@@ -258,8 +259,11 @@ def locked(directory: Path) -> Iterator[None]:
         deadline_s = time.monotonic() + EXIT_WAIT_S
         while not try_lock(fd):
             if time.monotonic() > deadline_s:
-                raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
+                raise ClientError(
+                    f"{process_text(holder(path))} runs in {directory}; stop it with: {command('down', directory)}"
+                )
             time.sleep(0.05)
+        announce(fd)
         os.truncate(fd, 0)
         os.write(fd, f"{os.getpid()}\n".encode())
         yield

@@ -16,6 +16,7 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.pidfd import pidfd_open
+from keelfs.base.process_ids import INVISIBLE, lock_holder, proc_path, process_text
 
 _STOP_TIMEOUT_S: Final = 60.0
 STOP_S: Final = 90.0  # longer, because a supervisor first waits for its children
@@ -39,7 +40,7 @@ def stop_child(child: subprocess.Popen[bytes] | None) -> None:
 
 
 def holder(path: Path) -> int | None:
-    """Return the process ID that is written in a lock file, or None if the file is not locked."""
+    """Return the ID of the process that holds a lock file, which may be INVISIBLE, or None if the file is not locked."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -47,8 +48,7 @@ def holder(path: Path) -> int | None:
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        text = os.read(fd, 32).strip()
-        return int(text) if text.isdigit() else None
+        return lock_holder(fd)
     finally:
         os.close(fd)
     return None
@@ -58,14 +58,12 @@ def confirmed_holder(lock: Path) -> int | None:
     """Like `holder`, for a caller that will signal the process. Raises ClientError if the file names a process that does not
     have it open: the holder may be in another PID namespace, and the file's owner can write any number into it."""
     pid = holder(lock)
-    if pid is None or _may_have_open(pid, lock):
+    if pid is None or (pid != INVISIBLE and _may_have_open(pid, lock)):
         return pid
     if holder(lock) != pid:  # the holder has just exited
         return None
-    raise ClientError(
-        f"{lock} is locked, but not by process {pid}, which it names. If the server runs in a container or on another machine, "
-        "stop it there"
-    )
+    by_whom = f" by {process_text(pid)}" if pid == INVISIBLE else f", but not by process {pid}, which it names"
+    raise ClientError(f"{lock} is locked{by_whom}. If the server runs in a container or on another machine, stop it there")
 
 
 def require_own_lock(lock: Path) -> None:
@@ -81,7 +79,7 @@ def require_own_lock(lock: Path) -> None:
 
 def _opened_as(pid: int, file: Path) -> Iterator[Path]:
     """The paths under which a process has a file open. Raises OSError."""
-    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+    for descriptor in proc_path(pid, "fd").iterdir():
         with contextlib.suppress(FileNotFoundError):  # it was closed
             open_path = descriptor.readlink()
             # Compare the names first, because stat can hang on a mount.
@@ -92,7 +90,7 @@ def _opened_as(pid: int, file: Path) -> Iterator[Path]:
 def _may_have_open(pid: int, file: Path) -> bool:
     """Whether the process has the file open, is exiting, or cannot be inspected."""
     try:
-        return any(_opened_as(pid, file)) or not any(Path(f"/proc/{pid}/fd").iterdir())
+        return any(_opened_as(pid, file)) or not any(proc_path(pid, "fd").iterdir())
     except OSError as error:
         return isinstance(error, PermissionError)
 

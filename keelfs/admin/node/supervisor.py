@@ -32,6 +32,7 @@ from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.pidfd import pidfd_open
+from keelfs.base.process_ids import process_text
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
@@ -119,7 +120,7 @@ class Supervisor:
         plan = self.plan
         leftovers = local_plan.running(plan)
         if leftovers:
-            names = ", ".join(f"{name} (process {pid})" for name, pid in leftovers.items())
+            names = ", ".join(f"{name} ({process_text(pid)})" for name, pid in leftovers.items())
             raise ClientError(f"{names} still run from an earlier start; stop them with: {command('down', plan.directory)}")
         self._owns_servers = True
         if plan.single:

@@ -19,6 +19,7 @@ from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.process_ids import proc_path
 from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
@@ -196,7 +197,7 @@ def mount(
     with forwarding_errors(ReadyPipe(ready_fd)) as ready:
         # /dev/fd/N is the same path in every process, but the mount's record and sockets need a unique name.
         if (passed_fd := passed_descriptor(mountpoint)) is not None:
-            mountpoint, driver = Path(f"/proc/{os.getpid()}/fd/{passed_fd}"), "kernel"
+            mountpoint, driver = proc_path(os.getpid(), f"fd/{passed_fd}"), "kernel"
         config = MountConfig(
             url=parsed,
             source=url,

@@ -10,11 +10,11 @@ import errno
 import os
 import re
 import time
-from pathlib import Path
 from typing import BinaryIO, Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
+from keelfs.base.process_ids import proc_path
 from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 
@@ -87,10 +87,10 @@ def _stays(pid: int, *, started_by_s: float) -> bool:
     Return False if the process is not visible, or if it started after `started_by_s` and so merely reuses the PID.
     """
     try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
+        with open(proc_path(pid, "cmdline"), "rb") as file:
             if not stays_on_one_file_system(file):
                 return False
-        start_ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+        start_ticks = int(proc_path(pid, "stat").read_bytes().rpartition(b")")[2].split()[19])
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return False
     return start_ticks / os.sysconf("SC_CLK_TCK") <= started_by_s

@@ -34,6 +34,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.process_ids import namespace_id
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.node_note import ClusterAddresses, addresses_for_commands
 from keelfs.client.session.placement import LEADER, Placement
@@ -383,6 +384,7 @@ class Dialer:
     def _attach(self) -> pb.Attach:
         attach, placement = self._attach_message(), self.placement
         attach.process, attach.search = self._process, next(self._searches)
+        attach.pid_namespace = namespace_id()
         placement.seed = attach.secret or attach.new_secret
         attach.any_node = placement.takes_any_node
         attach.any_proxy = placement.preference != LEADER and not placement.session

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keelfs.base.bounded import Recent
+from keelfs.base.process_ids import id_in_proc
 
 _THREADS_MAX: Final = 4096
 _TRUST_MIN_S, _TRUST_MAX_S = 0.0005, 5.0
@@ -59,7 +60,7 @@ class ProcessCache:
             return NOBODY
         process, first_s, until_s = self._known.get(thread) or (Process(thread, ""), now_s, now_s)
         if now_s >= until_s:
-            process = self._read(thread) or process
+            process = self._read(id_in_proc(thread)) or process
             trust_s = min(max(4 * (now_s - first_s), _TRUST_MIN_S), _TRUST_MAX_S)
             self._known.put(thread, (process, first_s, now_s + trust_s))
         return process

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,30 +11,43 @@ import pytest
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.config import mounted
 from keelfs.config.mounted import MountRecord
+from tests.kit.forks import Fork
 
 
-def test_a_mount_process_is_identified_by_its_start_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither the command line nor the pid is enough: any program may import KeelFS and mount, and pids are reused."""
+@pytest.fixture
+def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MountRecord:
     monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
-    record = MountRecord(tmp_path / "mnt")
-    assert record.pid() is None
-    assert not record.is_abandoned()
+    return MountRecord(tmp_path / "mnt")
+
+
+def write(record: MountRecord) -> None:
     record.write("keel://here/volume", ConnectionSecurity())
-    assert record.pid() == os.getpid()
-    assert not record.is_abandoned()
 
+
+def test_a_mount_that_reads_its_own_record_still_counts_as_running(record: MountRecord) -> None:
+    """fcntl(2): closing any descriptor of a file releases the process's locks on it."""
+    assert (record.pid(), record.is_abandoned()) == (None, False)
+    write(record)
+    assert record.state_dir() is None
+    assert (record.pid(), record.is_abandoned()) == (os.getpid(), False)
+    record.remove()
+    assert (record.pid(), record.is_abandoned()) == (None, False)
+
+
+def test_a_record_is_abandoned_when_its_process_has_exited(record: MountRecord) -> None:
+    Fork(lambda: write(record)).result()
+    assert (record.pid(), record.is_abandoned()) == (None, True)
+
+
+def test_a_holder_leaves_the_record_of_its_successor(record: MountRecord, tmp_path: Path) -> None:
+    write(record)
+    Fork(lambda: write(record)).result()
+    record.remove()
+    assert len([*tmp_path.glob("*.json")]) == 1
+
+
+def test_a_mount_of_0_4_0_is_not_considered_dead_for_lack_of_a_lock(record: MountRecord, tmp_path: Path) -> None:
+    Fork(lambda: write(record)).result()
     [path] = tmp_path.glob("*.json")
-    with subprocess.Popen([sys.executable, "-c", "input('keelfs mount')"], stdin=subprocess.PIPE) as other:
-        path.write_text(json.dumps({**json.loads(path.read_text()), "pid": other.pid}))
-        assert record.pid() is None
-        assert record.is_abandoned()
-        other.communicate(b"\n")
-
-
-def test_a_mount_in_another_pid_namespace_is_not_considered_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: `umount` in a container aborted the host's mount, because it could not see the mount's process."""
-    monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
-    (record := MountRecord(tmp_path / "mnt")).write("keel://here/volume", ConnectionSecurity())
-    [path] = tmp_path.glob("*.json")
-    path.write_text(json.dumps({**json.loads(path.read_text()), "pid": 0, "pid_namespace": "pid:[1]"}))
+    path.write_text(json.dumps({**json.loads(path.read_text()), "pid": os.getpid()}))
     assert not record.is_abandoned()

@@ -29,6 +29,7 @@ from keelfs.admin.doctor.scope import LOCK, DataDirectory, DoctorScope
 from keelfs.admin.node import node_settings, processes
 from keelfs.admin.node.node_directory import UNFINISHED_NAME
 from keelfs.base.errors import ClientError
+from keelfs.base.process_ids import proc_path
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import Opcode
@@ -140,10 +141,10 @@ def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:
 
 def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unknown:
     try:
-        limit = Path(f"/proc/{pid}/limits").read_text().partition("Max open files")[2].split()[0]
-        return facts.Descriptors(pid, is_server, int(limit), len(os.listdir(f"/proc/{pid}/fd")))
+        limit = proc_path(pid, "limits").read_text().partition("Max open files")[2].split()[0]
+        return facts.Descriptors(pid, is_server, int(limit), len(os.listdir(proc_path(pid, "fd"))))
     except (FileNotFoundError, ProcessLookupError, IndexError):
-        return facts.Unknown(f"process {pid} has exited, or runs in a container")
+        return facts.Unknown("its process has exited, or runs in another PID namespace")
     except PermissionError:
         return facts.Unknown(f"only root may inspect process {pid}: it belongs to another user, or holds a volume key")
 

@@ -15,6 +15,7 @@ from keelfs.admin.doctor.probes import credentials, machine
 from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.base.errors import ClientError
 from keelfs.base.mount_table import mounted_at
+from keelfs.base.process_ids import proc_path
 from keelfs.config.mounted import MountRecord
 from keelfs.config.target import MountTableEntry, keelfs_mounts
 from keelfs.protos.report_pb2 import MountReport
@@ -87,7 +88,7 @@ def _liveness(
 
 def _is_stopped(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+        return proc_path(pid, "stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
     except OSError:
         return False
 

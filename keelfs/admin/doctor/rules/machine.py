@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
 from keelfs.base.descriptor_limit import WANTED
+from keelfs.base.process_ids import process_text
 from keelfs.base.wording import duration_text, size_text
 from keelfs.fuseclient.kernel.negotiation import linux_version
 from keelfs.fuseclient.kernel.protocol import InitFlag
@@ -151,7 +152,7 @@ def descriptors(fact: facts.Descriptors) -> Verdicts:
 
 def server(fact: facts.ServerFacts) -> Verdicts:
     if fact.pid is not None:
-        yield ok(f"process {fact.pid} is running")
+        yield ok(f"{process_text(fact.pid)} is running")
     elif fact.blocker:
         yield problem(
             f"the server cannot start: {fact.blocker}",
