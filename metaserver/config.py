@@ -59,9 +59,6 @@ class ServerConfig:
     delete_delay_s: float = 30.0
     mirror_retention_s: float = 24 * 3600.0  # how long deleted data is kept for a lagging mirror
     reserve_bytes: int = 64 << 20  # free space of the data directory below which only deletes are accepted
-    # The size of LMDB's memory map. A map of at least this default size grows with the state, while a smaller size is a fixed
-    # limit.
-    map_bytes: int = 1 << 40
     stop_grace_s: float = 5.0
     transfer_s: float = 2.0  # timeout for the leadership transfer at shutdown
     wait_max_s: float = 10.0  # how long a request waits for a majority

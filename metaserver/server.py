@@ -199,7 +199,7 @@ class Server:
         # Free a part of the reserved disk space (the ballast), so that the server can start on a full disk. It is reserved
         # again later.
         Ballast(directory, self.config.reserve_bytes).release_for_emergency()
-        store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes, has_log=True)
+        store = LayeredStore.open(directory / "state", has_log=True)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(store.close)
             try:

@@ -20,6 +20,26 @@ from keelfs.metaserver.store.page_walk import check_pages
 ENGINE: Final = 0
 
 
+def can_map(size: int) -> bool:
+    """Return whether this many bytes of address space are free."""
+    try:
+        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0).close()
+    except OSError:
+        return False
+    return True
+
+
+def affordable_map_bytes() -> int:
+    """Return 1 TiB, or less if address space is short, as under `ulimit -v` or in User-mode Linux.
+
+    The result is at most a quarter of what can be mapped, which leaves room for an incoming state and for the heap.
+    """
+    for bits in range(40, 26, -1):
+        if can_map(4 << bits):
+            return 1 << bits
+    return 1 << 26
+
+
 def environment(data: Path, map_bytes: int, readonly: bool, readahead: bool = False) -> lmdb.Environment:
     """Open the LMDB environment of a data file. docs/internals/decisions/0001-overlay-over-lmdb.md explains the settings."""
     return lmdb.open(

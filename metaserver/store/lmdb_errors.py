@@ -15,6 +15,7 @@ from keelfs.metaserver.store.errors import StoreCorrupt, StoreDenied, StoreError
 from keelfs.metaserver.store.pairs import KEY_MAX
 
 #: The size of the test allocation in `_has_space`. It exceeds what LMDB writes with one call.
+_MORE_ADDRESSES: Final = "raise `ulimit -v` or systemd's LimitAS"
 _PROBE_BYTES: Final = 4 << 20
 
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -34,7 +35,9 @@ def translated(path: Path) -> Iterator[None]:
 
 def translate(e: lmdb.Error, path: Path) -> Exception:
     if isinstance(e, lmdb.MapFullError):
-        return StoreFull(f"{path}: the store has reached its map size")
+        return StoreFull(f"{path}: the store has reached its map size, which the address space limits; {_MORE_ADDRESSES}")
+    if isinstance(e, lmdb.MemoryError):
+        return StoreError(f"{path}: no memory or address space is left to map twice the state's size; {_MORE_ADDRESSES}")
     if isinstance(e, lmdb.BadValsizeError):
         return ValueError(f"a key has 1..{KEY_MAX} bytes")
     if isinstance(e, lmdb.VersionMismatchError):

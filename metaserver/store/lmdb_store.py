@@ -50,7 +50,7 @@ from keelfs.metaserver.store.state_copy import CopyPipe
 _log = get_logger(__name__)
 
 #: The initial size of the map, which doubles whenever the file reaches half of it. A smaller `map_bytes` is a fixed limit.
-MAP_BYTES: Final = 1 << 40
+MAP_BYTES: Final = data_file.affordable_map_bytes()
 
 _FIRST_KEY: Final = bytes([RESERVED_BYTE + 1])
 
@@ -237,9 +237,11 @@ class LmdbStore:
                 reader.close()
 
     def grow_if_half_full(self) -> None:
-        """Double the map once the file has reached half of it. The restrictions of `grow` apply."""
-        if (map_bytes := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes:
-            self.grow(map_bytes)
+        """Double the map once the file has reached half of it, if there is address space. The restrictions of `grow` apply."""
+        if (map_bytes := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes and data_file.can_map(
+            map_bytes
+        ):
+            self.grow(map_bytes)  # if that failed, LMDB would have no map at all
 
     def renew(self) -> None:
         """Switch reads to the last checkpoint. This invalidates open scans."""
