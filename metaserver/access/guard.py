@@ -93,8 +93,19 @@ class Guard:
         return True
 
     def sees(self, inode: Inode) -> bool:
-        """Whether the inode is visible to this session. An open file stays visible after it is removed or leaves the grant."""
-        return (not inode.is_dir and self.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
+        """Return whether the inode is visible to this session.
+
+        An open file stays visible after it is removed or leaves the grant. So does a file in the grant's own part of the trash:
+        the kernel can hold it without an open, for a bind mount or an O_PATH descriptor.
+        """
+        if inode.is_dir:
+            return self.subtree.contains(inode)
+        if self.may_be_open(self.session, inode.ino) or self.subtree.contains(inode):
+            return True
+        trash = OwnTrash(self.txn, self.subtree)
+        is_own = trash.holds(inode)
+        self.subtree.work += trash.steps
+        return is_own
 
     def require(self, ino: int, *masks: int) -> Inode | None:
         """Return the inode if this session can see it and the grant's users have one of the permissions in `masks`.

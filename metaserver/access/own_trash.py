@@ -15,6 +15,7 @@ from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import EXEC
 from keelfs.core.model import DEPTH_MAX, Inode
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
@@ -46,6 +47,14 @@ class OwnTrash:
         if subtree is None or not inode.flags & TRASHED:
             return bool(inode.flags & TRASHED)
         return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
+
+    def holds(self, file: Inode) -> bool:
+        """Whether a file is one of the grant's entries, or is one of its files in a tree that was removed whole."""
+        subtree = self._subtree
+        assert subtree is not None
+        if file.volume != subtree.volume or not is_live(file.ino) or not subtree.owns(file):
+            return False
+        return self._was_inside(subtree, self._former_parent(file))
 
     def _was_inside(self, subtree: Subtree, ino: int) -> bool:
         visited: list[int] = []
