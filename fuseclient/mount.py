@@ -67,8 +67,9 @@ from keelfs.client.volume_url import follow_junctions
 from keelfs.fuseclient import signals
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
-from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens, linux_version
+from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens
 from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.kernel.suid_probe import exec_checks_again
 from keelfs.fuseclient.kernel.watchdog import watchdog
 from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
@@ -192,12 +193,18 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
         raise ClientError(
             f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=ExitCode.USAGE
         )
-    if config.direct_read_bytes and (config.driver != "kernel" or linux_version(os.uname().release) < (6, 6)):
-        message = "--direct-reads needs Linux 6.6 and --driver kernel, or shared mappings would fail; mount without it"
+    if config.direct_read_bytes and config.driver != "kernel":
+        message = "--direct-reads needs --driver kernel, or shared mappings would fail; mount without it"
         raise ClientError(message, exit_code=ExitCode.USAGE)
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
+        if not options.nosuid and not exec_checks_again():
+            raise ClientError(
+                "cannot mount with suid: a program that is changed while it starts could get its former privileges. "
+                "This needs root, and a kernel with the fix for CVE-2024-43882. Update the kernel, or mount without it",
+                exit_code=ExitCode.USAGE,
+            )
     pool_freed_buffers(config.buffer_bytes)
     gc.set_threshold(50_000, 20, 50)
     return uvloop.run(_serve(config, options, ready))
@@ -504,7 +511,9 @@ async def _kernel_driver(
     )
     init_flags |= InitFlag.ALLOW_IDMAP if options.idmap else 0
     mountpoint = bytes(config.mountpoint.absolute())
-    driver_options = DriverOptions(wanted=int(init_flags), suid=not options.nosuid, mountpoint=mountpoint)
+    driver_options = DriverOptions(
+        wanted=int(init_flags), suid=not options.nosuid, direct_reads=bool(config.direct_read_bytes), mountpoint=mountpoint
+    )
     driver_options = driver_options.for_buffer(config.buffer_bytes)
     if isinstance(operations, SnapshotCalls):
         driver_options = driver_options.without_opens()

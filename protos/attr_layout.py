@@ -27,10 +27,16 @@ passes them on unchanged. The remaining fields are specific to KeelFS.
                                in the lower 20, a mount counts the changes that it makes under a lease
     112     u64   data_version the `version` of the last change to the file's contents or size; 0 for directories, unless they
                                were restored from the trash
-    120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bits 8 to 31: how much of `blocks` is
-                               charged for extended attributes, in units of 4 KiB; the rest is reserved, 0
+    120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bit 1 (ONLY_ACLS): it has ACLs, but
+                               no others; bits 8 to 31: how much of `blocks` is charged for extended attributes, in units of
+                               4 KiB; the rest is reserved, 0
     124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED):
                                an entry of the trash, so it still exists although its nlink is 0. Bit 29: a junction
+
+Two more fields follow if the inode has an ACL. Within one history of a volume, an ID never stands for two ACLs.
+
+    128     u64   acl          the ID of the access ACL, or 0
+    136     u64   default_acl  the ID of the default ACL, or 0
 """
 
 from __future__ import annotations
@@ -42,7 +48,11 @@ ATTR: Final = struct.Struct("<QQQqqqIIIIIIIIIIqQQQII")
 ATTR_BYTES: Final = 128
 FUSE_ATTR_BYTES: Final = 88
 BLKSIZE: Final = 4096
+ACL_IDS: Final = struct.Struct("<QQ")
+#: The longest list of the names of an inode's extended attributes that a listing carries, and that a mount caches.
+XATTR_NAMES_BYTES_MAX: Final = 256
 NO_XATTRS: Final = 1
+ONLY_ACLS: Final = 2
 TRASHED: Final = 1 << 30
 JUNCTION: Final = 1 << 29
 ATTRIBUTES_SHIFT: Final = 8

@@ -1603,10 +1603,13 @@ class GetXattr(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    WITH_ATTR_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     """The inode."""
     name: _builtins.bytes
     """The name of the attribute."""
+    with_attr: _builtins.bool
+    """Also return `attr`, which has the ID under which an ACL may be cached."""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """The caller."""
@@ -1617,10 +1620,11 @@ class GetXattr(_message.Message):
         ino: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        with_attr: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name", "with_attr", b"with_attr"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4751,6 +4755,7 @@ class DirEntry(_message.Message):
     TYPE_FIELD_NUMBER: _builtins.int
     ATTR_FIELD_NUMBER: _builtins.int
     FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    XATTR_NAMES_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     """The name."""
     cookie: _builtins.int
@@ -4765,6 +4770,8 @@ class DirEntry(_message.Message):
     """The inode's attributes, if they were requested and are available."""
     first_chunk: _builtins.bytes
     """For a small file with one name: an encoded Response to ReadSlices of chunk 0, without `attr`."""
+    xattr_names: _builtins.bytes
+    """With `attr`: the answer to ListXattr, if the inode has a few small extended attributes besides its ACLs."""
     def __init__(
         self,
         *,
@@ -4774,10 +4781,11 @@ class DirEntry(_message.Message):
         type: _builtins.int = ...,
         attr: _builtins.bytes = ...,
         first_chunk: _builtins.bytes = ...,
+        xattr_names: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "cookie", b"cookie", "first_chunk", b"first_chunk", "ino", b"ino", "name", b"name", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "cookie", b"cookie", "first_chunk", b"first_chunk", "ino", b"ino", "name", b"name", "type", b"type", "xattr_names", b"xattr_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ from keelfs import __version__
 from keelfs.client import assembly
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.files.set_aside import SetAsideList
-from keelfs.client.filesystem import FileSystem
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
@@ -44,7 +44,7 @@ async def _start_client(config: assembly.ClientConfig, name: str, clock: SharedT
         config.url, name, access=config.access, router=Router, node=config.node, clock=clock, timeouts=TIMEOUTS
     )
     parts = await assembly.start_data_path(config, meta, stack, name, read_only=False)
-    files = FileSystem(meta, parts.data, reservation=parts.reservation)
+    files = FileSystem(meta, parts.data, FileSystemOptions(acl=True), reservation=parts.reservation)
     assembly.enable_set_aside(meta, parts.data, files, set_aside := SetAsideList(_MOUNTPOINT, None))
     parts.store.meter = meter = StoreMeter()
     statistics = Statistics(Path(_MOUNTPOINT), __version__, meta, meter, parts.data, files.cache.dirs, set_aside)

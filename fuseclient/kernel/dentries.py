@@ -33,6 +33,11 @@ from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import identity_of
 from keelfs.protos.lease_times import CACHED_S
 
+#: The lifetime of names if the kernel cannot expire them, because other mounts must then wait until they have timed out. It is
+#: enough to save nearly all lookups of the directories on a busy program's paths.
+BRIEF_S: Final = 0.02
+#: By then such a name has timed out. The kernel rounds to clock ticks of up to 10 ms, at both ends.
+BRIEF_WAIT_S: Final = BRIEF_S + 0.03
 #: How long a directory counts as contended after another mount has changed it.
 CONTENDED_S: Final = 10.0
 #: The errno with which to fail a request without making the kernel drop the name. For LOOKUP, it is the only errno that works
@@ -54,8 +59,8 @@ _MISSING: Final[Dentry] = (0, 0.0, 0)
 _log = get_logger(__name__)
 
 
-def warn_of_limited_lifetime(circumstance: str) -> None:
-    _log.warning(f"{circumstance}, the kernel caches names for at most {CACHED_S:g} s; a longer --entry-cache has no effect")
+def warn_of_limited_lifetime(circumstance: str, limit_s: float = CACHED_S) -> None:
+    _log.warning(f"{circumstance}, the kernel caches names for at most {limit_s:g} s; a longer --entry-cache has no effect")
 
 
 class Dentries:

@@ -40,6 +40,7 @@ class Gates:
     def __init__(self, pending: Callable[[], list[asyncio.Future[None]]], invalidate: Callable[[int], None]) -> None:
         self.closed: dict[int, float] = {}  # by directory: when a name in it last became outdated, or the gate was closed
         self._outdated: set[int] = set()  # directories that have queued notifications and an open gate
+        self.lifetime_s = CACHED_S  # of the kernel's names, with the default options
         self._pending = pending
         self._invalidate = invalidate
         self._waiting: list[asyncio.Future[None]] = []
@@ -85,7 +86,7 @@ class Gates:
         # opened while the stack was being read.
         if is_walking is False or directory not in self.closed:
             return
-        until_s = expired_s if is_walking else min(expired_s, self.closed[directory] + CACHED_S)
+        until_s = expired_s if is_walking else min(expired_s, self.closed[directory] + self.lifetime_s)
         if until_s <= monotonic():
             return
         self._waiting.append(opened := asyncio.get_running_loop().create_future())

@@ -41,6 +41,7 @@ from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
 from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.dentries import BRIEF_S
 from keelfs.fuseclient.kernel.idmap import identify
 from keelfs.fuseclient.kernel.intake import BUFFER_BYTES, LONG_REQUEST_BYTES, Intake
 from keelfs.fuseclient.kernel.mount import KernelMount
@@ -615,8 +616,9 @@ class KernelDriver:
         self._routes = routes(agreed.flags)
         self._ctx.caches_listings = agreed.drops_listings
         self._ctx.keeps_bypassed_pages = not agreed.has(InitFlag.DIRECT_IO_ALLOW_MMAP)  # both changed in Linux 6.6
+        self._ctx.checks_flags_and_acls = agreed.minor >= 34  # both came shortly before that version
         if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):
-            self._ctx.limit_name_lifetime("before Linux 6.5")
+            self._ctx.limit_name_lifetime("without FUSE_HAS_EXPIRE_ONLY", BRIEF_S)
         if self._meter is not None:
             self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
         if agreed.minor >= p.MINOR_PRUNE:

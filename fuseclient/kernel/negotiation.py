@@ -56,6 +56,7 @@ class DriverOptions(NamedTuple):
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
     stop_grace_s: float = 10.0
     suid: bool = False  # set-id bits take effect on this mount
+    direct_reads: bool = False  # readers may get FOPEN_DIRECT_IO
     mountpoint: bytes = b""  # an absolute path, if known (open_inodes.py)
     wanted: int = int(WANTED)
     nodes: type[NodeTable] = NodeTable
@@ -120,6 +121,8 @@ def negotiate(init: Init, options: DriverOptions) -> Negotiated:
         )
     if options.wanted & ~init.flags & InitFlag.ALLOW_IDMAP:
         raise ClientError("this kernel has no ID-mapped FUSE mounts; use Linux 6.12 or later, or remove the option idmap")
+    if options.direct_reads and not init.flags & InitFlag.DIRECT_IO_ALLOW_MMAP:
+        raise ClientError("with --direct-reads, shared mappings would fail on this kernel; use Linux 6.6, or mount without it")
     wanted_flags = options.wanted | (InitFlag.READDIRPLUS_AUTO if options.adaptive_readdirplus else 0)
     return Negotiated(min(init.minor, p.MINOR_NEWEST), init.flags & wanted_flags, MAX_WRITE_BYTES)
 

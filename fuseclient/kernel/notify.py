@@ -39,12 +39,13 @@ from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, wait_until_pages_dropped
-from keelfs.fuseclient.kernel.dentries import Dentries, Place
+from keelfs.fuseclient.kernel.dentries import BRIEF_WAIT_S, Dentries, Place
 from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.open_inodes import NotifyChannel, OpenInodes
+from keelfs.fuseclient.kernel.owners import KernelOwners
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, prune, store_nothing
 from keelfs.protos.lease_times import CACHED_S
@@ -181,6 +182,7 @@ class KernelNotifier:
         self.names_being_dropped: list[Place] = []  # names for which a thread may be writing a drop right now
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes in the kernel's cache whose ACLs may have changed unnoticed
+        self.owners = KernelOwners()
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
         self._counter_lock = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
@@ -189,10 +191,12 @@ class KernelNotifier:
     def start(self, *, expires_names: bool) -> None:
         """Start the threads, which first write the messages that are queued so far.
 
-        `expires_names` is whether the kernel can expire a name without dropping it (Linux 6.5). If it cannot, the driver must
-        give names a lifetime of at most CACHED_S.
+        `expires_names` is whether the kernel can expire a name without dropping it. If it cannot, a driver that tracks
+        names must give them a lifetime of at most BRIEF_S.
         """
         self._flags = p.EXPIRE_ONLY if expires_names else 0
+        if not expires_names:
+            self.gates.lifetime_s = BRIEF_WAIT_S
         self._started = True
         for pool in self._pools:
             pool.start()
@@ -242,6 +246,12 @@ class KernelNotifier:
         if self.old_acls:
             self.old_acls.difference_update(inodes)
         self.invalid.forget(inodes)
+        self.owners.forget(inodes)
+
+    def note_inherited(self, ino: int) -> None:
+        """Record that the kernel has an inode from an earlier worker, with whatever owner and ACLs it had then."""
+        self.old_acls.add(ino)
+        self.owners.note_inherited(ino)
 
     def prune(self, inodes: list[int]) -> None:
         """Ask the kernel to evict these inodes. It keeps those in use, such as open files, mountpoints and their parents."""
@@ -263,7 +273,7 @@ class KernelNotifier:
                 # Only ENOENT means "not cached"; newer kernels answer EINVAL for a cached directory.
                 if failure.errno == errno.ENOENT:
                     return False
-            self.old_acls.add(ino)
+            self.note_inherited(ino)
         return ino in self.old_acls
 
     def note_local_change(self, ino: int) -> None:
@@ -324,7 +334,7 @@ class KernelNotifier:
         """Yield the messages that drop a name. This generator runs in the thread that writes them.
 
         If the kernel has received the name again in the meantime, it is only expired, because it may have new mounts on it.
-        Before Linux 6.5, which cannot expire a name, it is dropped regardless.
+        If the kernel cannot expire a name, it is dropped regardless.
         """
         nodeid = self._nodes.nodeid(parent)
         # Each message waits for the directory's lock. The thread that holds the lock may be renaming another directory to this
@@ -402,7 +412,7 @@ class KernelNotifier:
 
     def _leave_to_expire(self) -> None:
         """Make `cleared` wait until all names that are now in the kernel's cache have timed out."""
-        self._expired_s = time.monotonic() + CACHED_S
+        self._expired_s = time.monotonic() + (CACHED_S if self._dentries is None else BRIEF_WAIT_S)
 
     def allow_caching(self, allowed: bool) -> None:
         self.may_cache = allowed

@@ -4,7 +4,7 @@ execve(2) opens the program, reads its first bytes, and takes the new credential
 to in between, it loses its set-id bits, and the cached mode is out of date.
 
 After reading the mode, the kernel checks again whether the caller may execute the file. If that check fails, the credentials
-stay unchanged (since Linux 6.11 and the stable kernels of that time). Attributes with set-id bits are never cached
+stay unchanged (on other kernels, suid_probe.py forbids `suid`). Attributes with set-id bits are never cached
 (replies.py), so the check sends a GETATTR. It is the first GETATTR without a file handle that the thread sends after the open.
 The driver fails this request if the set-id bits are gone.
 """

@@ -202,7 +202,8 @@ class Replies:
         self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float = 0.0, live_numbers: bool = False
     ) -> None:
         self.ino_mask = (1 << INO_BITS) - 1 if live_numbers else -1
-        self._fuse_attr: Callable[[bytes], bytes] = _with_live_number if live_numbers else itemgetter(slice(88))
+        self.on_attr: Callable[[bytes], None] = lambda raw: None  # gets the encoded attributes of each reply
+        self._kernel_part: Callable[[bytes], bytes] = _with_live_number if live_numbers else itemgetter(slice(88))
         self.entry_ttl_s = entry_ttl_s
         (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = map(
             split_seconds, (entry_ttl_s, attr_ttl_s, negative_ttl_s)
@@ -223,6 +224,10 @@ class Replies:
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
         return _ENTRY_START(_ENTRY_BYTES, 0, unique, nodeid) + self._rest(raw) + self._fuse_attr(raw)
+
+    def _fuse_attr(self, raw: bytes) -> bytes:
+        self.on_attr(raw)
+        return self._kernel_part(raw)
 
     def _rest(self, raw: bytes) -> bytes:
         """The part of an entry between its node id and its attributes."""
@@ -249,6 +254,7 @@ class Replies:
 
     def statx(self, unique: int, attr: Attr) -> bytes:
         """The reply to STATX. Linux 7.3 and older use only the basic attributes and btime, and drop the inode flags."""
+        self.on_attr(attr.raw)
         f = attr.fields
         btime, btime_nsec = divmod(f.btime_ns, 1_000_000_000)
         times = (f.atime_s, f.atime_nsec, btime, btime_nsec, f.ctime_s, f.ctime_nsec, f.mtime_s, f.mtime_nsec)

@@ -80,6 +80,8 @@ class RouteContext:
         self.suid = suid
         self.caches_listings = False  # set by the driver, if the kernel supports it
         self.keeps_bypassed_pages = False  # the kernel drops no pages for a write with FOPEN_DIRECT_IO; set by the driver
+        # The kernel checks changes of inode flags, and says whether a new ACL clears set-group-ID; set by the driver.
+        self.checks_flags_and_acls = False
         self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
@@ -107,7 +109,13 @@ class RouteContext:
             entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s, live_numbers=is_one_snapshot
         )
         encoder.set_id = self.set_id
+        if self.nodes.is_exact:
+            encoder.on_attr = self.notifier.owners.note_sent
         return encoder
+
+    def checked(self, ino: int, caller: Caller) -> Caller:
+        """Return the caller of a change that the kernel has checked against its owner and group of the inode."""
+        return caller._replace(checked_owner=self.notifier.owners.of(ino))
 
     def note_failure(self, ino: int, request: object) -> None:
         """Remember a failed or short direct WRITE. Other requests are ignored.
@@ -117,11 +125,12 @@ class RouteContext:
         if isinstance(request, codec.Write) and request.mode & os.O_DIRECT:
             self.truncations.write_failed(ino, request.fh)
 
-    def limit_name_lifetime(self, circumstance: str) -> None:
-        """Limit the cache lifetime of names to CACHED_S, for a mount that cannot always expire them by notification."""
+    def limit_name_lifetime(self, circumstance: str, limit_s: float = CACHED_S) -> None:
+        """Limit the cache lifetime of names, for a mount that cannot always expire them by notification."""
         if self.caches_names and self._usual.entry_ttl_s > CACHED_S:
-            warn_of_limited_lifetime(circumstance)
-            self._usual = self._replies(CACHED_S, self.operations.attr_ttl_s)
+            warn_of_limited_lifetime(circumstance, limit_s)
+        if self.caches_names and self._usual.entry_ttl_s > limit_s:
+            self._usual = self._replies(limit_s, self.operations.attr_ttl_s)
 
     @property
     def replies(self) -> Replies:
@@ -133,7 +142,7 @@ class RouteContext:
     @property
     def may_have_old_acls(self) -> bool:
         """Whether `KernelNotifier.has_old_acls` can be true for any inode."""
-        return bool(self.notifier.old_acls or self.notifier.has_inherited) and self.operations.acl
+        return self.notifier.has_inherited or (bool(self.notifier.old_acls) and self.operations.acl)
 
     def replies_in(self, directory: int) -> Replies:
         """Return the encoder for replies with names in this directory.
@@ -253,6 +262,10 @@ def _create(ctx: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any
 
 
 def _tmpfile(ctx: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any:
+    # Only the kernel's own calls lack the flag. The overlayfs of some kernels, such as 6.1, keeps the nameless dentry of a file
+    # that it has copied up. Nobody can answer a lookup of that, so the file would give ESTALE. This error makes it use a name.
+    if r.flags & os.O_TMPFILE != os.O_TMPFILE:
+        raise FsError(errno.EOPNOTSUPP)
     return ctx.operations.io.tmpfile(ino, r.mode, r.umask, r.flags, caller)
 
 
@@ -385,7 +398,7 @@ def _change_attributes(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Ca
         mtime_ns=signed_ns(r.mtime, r.mtime_nsec),
         ctime_ns=signed_ns(r.ctime, r.ctime_nsec),
     )
-    return ctx.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, caller)
+    return ctx.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, ctx.checked(ino, caller))
 
 
 def _statx(ctx: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:
@@ -395,6 +408,8 @@ def _statx(ctx: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:
 
 
 def _ioctl(ctx: RouteContext, ino: int, r: codec.Ioctl, caller: Caller) -> Any:
+    if ctx.checks_flags_and_acls:
+        caller = ctx.checked(ino, caller)
     return file_attributes.call(ctx.operations, ino, r, caller)
 
 
@@ -411,12 +426,14 @@ def _listxattr(ctx: RouteContext, ino: int, r: codec.ListXattr, caller: Caller) 
 
 
 def _setxattr(ctx: RouteContext, ino: int, r: codec.SetXattr, caller: Caller) -> Any:
+    if ctx.checks_flags_and_acls:
+        caller = ctx.checked(ino, caller)
     kill_sgid = bool(r.setxattr_flags & p.SETXATTR_ACL_KILL_SGID)
     return ctx.operations.attributes.setxattr(ino, r.name, r.value, r.flags, caller, kill_sgid)
 
 
 def _removexattr(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
-    return ctx.operations.attributes.removexattr(ino, r.name, caller)
+    return ctx.operations.attributes.removexattr(ino, r.name, ctx.checked(ino, caller))
 
 
 def _statfs(ctx: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
@@ -651,6 +668,7 @@ def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, a
     """Encode the reply to SETATTR. The kernel accepts its attributes even after a newer invalidation."""
     # The kernel is certain to replace its cached mode now. The encoder adds the inode again if it still has set-id bits.
     ctx.set_id.discard(attr.ino)
+    ctx.notifier.owners.forget((attr.ino,))
     if r.valid & FATTR_SIZE:
         ctx.operations.io.note_resized(ino, size_of(attr))
     return _attr(ctx, unique, ino, r, attr)

@@ -66,7 +66,7 @@ def process_text(pid: int | None) -> str:
 
 def id_in_proc(pid: int) -> int:
     """Return the ID that /proc has for one of our processes or threads, or INVISIBLE if that is unknown."""
-    if pid == INVISIBLE or _is_own_proc(os.getpid()):
+    if pid == INVISIBLE or has_own_proc():
         return pid
     try:
         with open(pidfd_open(pid), "rb", buffering=0) as process:
@@ -81,9 +81,13 @@ def proc_path(pid: int, name: str = "") -> Path:
     return Path(f"/proc/{id_in_proc(pid)}/{name}")
 
 
+def has_own_proc() -> bool:
+    """Return whether /proc was mounted in the PID namespace of this process."""
+    return _is_own_proc(os.getpid())  # a forked child may be in another one
+
+
 @functools.cache
 def _is_own_proc(own_pid: int) -> bool:
-    """Return whether /proc was mounted in the PID namespace of this process."""
     try:
         status = Path("/proc/self/status").read_bytes()
     except FileNotFoundError:

@@ -14,7 +14,8 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
-from keelfs.protos.attr_layout import ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, JUNCTION, NO_XATTRS, TRASHED
+from keelfs.core.inode import acl
+from keelfs.protos.attr_layout import ACL_IDS, ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, JUNCTION, NO_XATTRS, ONLY_ACLS, TRASHED
 
 NS: Final = 1_000_000_000
 
@@ -142,6 +143,18 @@ def lacks_xattrs(attr: Attr) -> bool:
     return bool(_flags_of(attr) & NO_XATTRS)
 
 
+def has_only_acls(attr: Attr) -> bool:
+    """Whether the inode is known to have no extended attributes other than ACLs."""
+    return bool(_flags_of(attr) & (NO_XATTRS | ONLY_ACLS))
+
+
+def acl_id_of(attr: Attr, name: bytes) -> int:
+    """Return the ID of the inode's access or default ACL, by the name of its attribute. 0 means that there is none."""
+    if len(attr.raw) < ATTR_BYTES + ACL_IDS.size:
+        return 0
+    return int(ACL_IDS.unpack_from(attr.raw, ATTR_BYTES)[acl.NAMES.index(name)])
+
+
 def data_bytes_of(attr: Attr) -> int:
     """Bytes allocated for the contents, in whole units: st_blocks without the extended attributes."""
     fields = attr.fields
@@ -161,7 +174,7 @@ def is_named(attr: Attr) -> bool:
 
 def without_names(attr: Attr) -> Attr:
     """The attributes of a directory after it was removed."""
-    raw = bytearray(attr.raw)
+    raw = bytearray(attr.raw[:ATTR_BYTES])
     _U32.pack_into(raw, _NLINK, 0)
     _U32.pack_into(raw, _FLAGS, _flags_of(attr) | NO_XATTRS)
     return Attr(bytes(raw))

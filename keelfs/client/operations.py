@@ -62,6 +62,9 @@ class IdMap(NamedTuple):
     size: int
 
 
+UNKNOWN_OWNER: Final = (-1, -1)
+
+
 class Caller(NamedTuple):
     """The process that made a request.
 
@@ -74,6 +77,9 @@ class Caller(NamedTuple):
     enforce: bool = False
     groups: tuple[int, ...] = ()  # supplementary groups, for `enforce`; FUSE requests do not include them
     id_map: IdMap | None = None  # only on a mount with the option `idmap`
+    #: For a change that takes an owner's rights: the owner and group against which the kernel has checked it, or UNKNOWN_OWNER.
+    #: None if the kernel has not made the whole check.
+    checked_owner: tuple[int, int] | None = None
 
 
 class Opened(NamedTuple):

@@ -23,6 +23,7 @@ from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
 from keelfs.core.declaration import Does, Retry
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import xattrs
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
@@ -30,7 +31,7 @@ from keelfs.core.ops import repack
 from keelfs.core.session_entry import TICKET_BYTES
 from keelfs.core.settings import CLASS_NAME
 from keelfs.protos import decoding, meta_pb2, wide_times
-from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
+from keelfs.protos.attr_layout import ACL_IDS, ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, ONLY_ACLS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
 
 if TYPE_CHECKING:
@@ -495,15 +496,18 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         version,
         data_version,
         xattr_list,
-        _acl,
-        _default_acl,
+        access_acl,
+        default_acl,
         flags,
         attribute_bytes,
     ) = inode
     if mode >> 12 == _SYMLINK:
         attribute_bytes += size
     attributes = charged_attributes(attribute_bytes) >> 12 if attribute_bytes else 0
-    return ATTR.pack(
+    xattr_flags = attributes << ATTRIBUTES_SHIFT if xattr_list else NO_XATTRS
+    if xattr_list and not xattrs.count(inode):
+        xattr_flags |= ONLY_ACLS
+    raw = ATTR.pack(
         ino,
         size,
         ((allocated + 4095 >> 12) + attributes) << 3,
@@ -524,9 +528,10 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         parent,
         version << shift,
         data_version << shift,
-        attributes << ATTRIBUTES_SHIFT if xattr_list else NO_XATTRS,
+        xattr_flags,
         flags,
     )
+    return raw + ACL_IDS.pack(access_acl, default_acl) if access_acl or default_acl else raw
 
 
 def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, result: ops.Result) -> None:

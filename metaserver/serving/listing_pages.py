@@ -14,12 +14,14 @@ from typing import Final, NamedTuple
 
 from keelfs.core import keys, reads
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode import xattrs
 from keelfs.core.model import Inode
 from keelfs.core.snapshots import namespace
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, packed_entries
+from keelfs.protos.attr_layout import XATTR_NAMES_BYTES_MAX
 
 #: Given the inode numbers of entries, returns those whose attributes may be stale on this node.
 _Hidden = Callable[[frozenset[int]], frozenset[int]]
@@ -34,6 +36,8 @@ CHUNKS_BYTES_MAX: Final = 512 << 10
 _EXTENTS_MAX: Final = 4
 _INLINE_BYTES_MAX: Final = 64 << 10
 _REQUESTED_MAX: Final = 4096
+_XATTRS_MAX: Final = 4096  # whose names one page has
+_XATTR_BYTES_MAX: Final = 4096  # of an inode for which it has them
 _ENTRY_BYTES: Final = 160  # the approximate size of an entry, without its name
 
 
@@ -94,8 +98,15 @@ def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
     return response.SerializeToString()
 
 
+def _has_few_xattrs(inode: Inode) -> bool:
+    """Return whether the inode has extended attributes besides its ACLs, and their names are cheap to read and to send."""
+    if not xattrs.count(inode) or inode.attribute_bytes > _XATTR_BYTES_MAX:
+        return False
+    return xattrs.list_bytes(inode) <= XATTR_NAMES_BYTES_MAX
+
+
 def _add_entries(
-    response: meta_pb2.Response, page: reads.Page, hidden: frozenset[int], chunks: Mapping[int, bytes] = {}
+    txn: ReadTxn, response: meta_pb2.Response, page: reads.Page, hidden: frozenset[int], chunks: Mapping[int, bytes] = {}
 ) -> list[int]:
     """Add a page's entries to `response`, omitting the attributes of the `hidden` inodes.
 
@@ -103,6 +114,7 @@ def _add_entries(
     """
     add, ino = response.entries.add, page.directory.ino
     linked: list[int] = []
+    xattrs_left = _XATTRS_MAX
     for name, cookie, dentry, inode in page.entries:
         if inode is None or dentry.ino in hidden:  # the client asks for the attributes if it needs them
             add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type)
@@ -110,20 +122,23 @@ def _add_entries(
         if inode.parent != ino:
             linked.append(inode.ino)
         entry = add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=wire.encode_attr(inode))
+        if inode.xattr_list and _has_few_xattrs(inode) and xattrs_left > 0:
+            xattrs_left -= xattrs.count(inode)
+            entry.xattr_names = b"".join([name + b"\0" for name in reads.listxattr(txn, inode.ino)])
         if inode.ino in chunks:
             entry.first_chunk = chunks[inode.ino]
     return linked
 
 
-def add_page(response: meta_pb2.Response, page: reads.Page, hidden_among: _Hidden) -> tuple[list[int], int]:
+def add_page(txn: ReadTxn, response: meta_pb2.Response, page: reads.Page, hidden_among: _Hidden) -> tuple[list[int], int]:
     """Add a page to `response` without caching it. Returns the same as `ListingPages.answer`."""
-    return _add(response, _with_hidden(page, hidden_among))
+    return _add(txn, response, _with_hidden(page, hidden_among))
 
 
-def _add(response: meta_pb2.Response, raw_page: _RawPage) -> tuple[list[int], int]:
+def _add(txn: ReadTxn, response: meta_pb2.Response, raw_page: _RawPage) -> tuple[list[int], int]:
     response.eof = raw_page.page.eof
-    size = sum([len(entry.name) + _ENTRY_BYTES for entry in raw_page.page.entries])
-    return _add_entries(response, raw_page.page, raw_page.hidden), size
+    linked = _add_entries(txn, response, raw_page.page, raw_page.hidden)
+    return linked, response.ByteSize()
 
 
 def _with_hidden(page: reads.Page, hidden_among: _Hidden) -> _RawPage:
@@ -132,9 +147,9 @@ def _with_hidden(page: reads.Page, hidden_among: _Hidden) -> _RawPage:
     return _RawPage(page, uncovered, hidden_among(uncovered))
 
 
-def _encode(page: reads.Page, uncovered: frozenset[int], hidden: frozenset[int]) -> _Page:
+def _encode(txn: ReadTxn, page: reads.Page, uncovered: frozenset[int], hidden: frozenset[int]) -> _Page:
     response, entries = meta_pb2.Response(), page.entries
-    linked = _add_entries(response, page, hidden)
+    linked = _add_entries(txn, response, page, hidden)
     sources = frozenset([keys.listings(page.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
     # A snapshot never changes, but a later snapshot may reuse its slot, and thus its inode numbers. So the page also depends on
     # the slot's record.
@@ -166,8 +181,8 @@ class ListingPages:
         if page is None:
             raw_page = self._read(key, hidden_among)
             if len(raw_page.page.entries) < ENTRIES_MIN or namespace.is_list(key.ino) or not self._is_repeated_request(key):
-                return _add(response, raw_page)
-            page = _encode(*raw_page)
+                return _add(self._txn, response, raw_page)
+            page = _encode(self._txn, *raw_page)
             self._insert(key, page)
         if not packed_limit:
             response.MergeFromString(page.encoded)
@@ -183,7 +198,7 @@ class ListingPages:
                 may_read_ahead = False
                 raw_page = self._read(next_key, hidden_among)
                 if len(raw_page.page.entries) >= ENTRIES_MIN:
-                    page = _encode(*raw_page)
+                    page = _encode(self._txn, *raw_page)
                     self._insert(next_key, page)
             if page is None:
                 break
@@ -208,7 +223,7 @@ class ListingPages:
             chunks[file.ino] = chunk = first_chunk(self._txn, file)
             size += len(chunk)
         response.eof = page.eof
-        linked = _add_entries(response, page, hidden, chunks)
+        linked = _add_entries(self._txn, response, page, hidden, chunks)
         return linked, size + sum([len(entry.name) + _ENTRY_BYTES for entry in page.entries])
 
     def _read(self, key: PageKey, hidden_among: _Hidden) -> _RawPage:

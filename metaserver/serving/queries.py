@@ -266,7 +266,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta
     hidden_among = partial(query.obstacles.hidden_among, stream)
     if message.HasField("from_name"):
         page, response.next_name = name_order.page(query.txn, directory, unlisted, message.from_name, key.limit, message.attrs)
-        linked, size = add_page(response, page, hidden_among)
+        linked, size = add_page(query.txn, response, page, hidden_among)
     elif message.first_chunks and message.attrs:
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
@@ -337,7 +337,7 @@ def _getxattr(query: Queries, session: LiveSession, stream: Stream, request: met
         value = b""
     if virtual is not None and not value:
         raise FsError(errno.ENODATA, "the directory has no such account")
-    stream.frame.responses.add(id=request.id, data=value)
+    stream.frame.responses.add(id=request.id, data=value, attr=wire.encode_attr(inode) if message.with_attr else b"")
     return len(value)
 
 

@@ -1,8 +1,10 @@
-"""Remembers which extended attributes an inode does not have.
+"""Caches ACLs, and the names of extended attributes.
 
-The kernel asks for `security.capability` before the first write to every file, and `ls -l` asks for every file's label. The
-answer is nearly always no. If an inode has no extended attributes at all, its attributes say so (NO_XATTRS); this cache is for
-inodes that have others. An entry is valid until a notification or a call on this mount changes the inode.
+The kernel reads an ACL for each permission check of anyone but the owner, and `security.capability` before the first write to
+a file. `ls -l` asks for every file's ACLs and label. None of that may cost a request for each file.
+
+An inode's attributes have the IDs of its ACLs, and say whether it has other extended attributes (protos/attr_layout.py). An ID
+always means the same ACL, so a revocation needs only the usual invalidation of the attributes.
 """
 
 from __future__ import annotations
@@ -10,28 +12,48 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.client.attr import Attr, acl_id_of, has_only_acls
 from keelfs.core.inode import acl
+from keelfs.protos.attr_layout import XATTR_NAMES_BYTES_MAX
 
-_BITS: Final = {
-    b"security.capability": 1,
-    acl.ACCESS: 2,
-    acl.DEFAULT: 4,
-    b"security.selinux": 8,
-    b"security.ima": 16,
-    b"security.evm": 32,
-}
-_LIMIT: Final = 100_000
+_BITS: Final = {b"security.capability": 1, b"security.selinux": 2, b"security.ima": 4, b"security.evm": 8}
+_INODES_MAX: Final = 100_000
+_ACLS_MAX: Final = 4096  # of at most 4 KiB each
 
 
-class AbsentXattrs:
+class XattrCache:
+    """What is known about an inode holds until a notification or a call on this mount changes that inode."""
+
     def __init__(self) -> None:
-        self._absent: Recent[int, int] = Recent(_LIMIT)
+        #: ACLs by ID. Clear this when the stream ends: the next one may show a restored state, which uses the IDs again.
+        self.acls: Recent[int, bytes] = Recent(_ACLS_MAX)
+        self._absent: Recent[int, int] = Recent(_INODES_MAX)
+        self._names: Recent[int, tuple[int, bytes]] = Recent(_INODES_MAX)  # with the inode's version
 
-    def is_absent(self, ino: int, name: bytes) -> bool:
-        bit = _BITS.get(name)
-        return bit is not None and bool((self._absent.get(ino) or 0) & bit)
+    def names_of(self, attr: Attr) -> list[bytes] | None:
+        """Return the names of all extended attributes of an inode, or None if they are not known."""
+        if has_only_acls(attr):
+            return [name for name in acl.NAMES if acl_id_of(attr, name)]
+        version, names = self._names.get(attr.ino) or (None, b"")
+        return names.split(b"\0")[:-1] if version == attr.version else None
 
-    def note(self, ino: int, name: bytes) -> None:
+    def note_names(self, attr: Attr, names: bytes) -> None:
+        """Record the list that listxattr(2) gives for this version of an inode, unless it is long."""
+        if len(names) <= XATTR_NAMES_BYTES_MAX:
+            self._names.put(attr.ino, (attr.version, names))
+
+    def is_absent(self, attr: Attr, name: bytes) -> bool:
+        """Return whether the inode is known to lack this attribute."""
+        if name in acl.NAMES:
+            return not acl_id_of(attr, name)
+        if has_only_acls(attr):
+            return True
+        names = self.names_of(attr)
+        if names is None or name.startswith(b"system."):  # no list shows KeelFS's own attributes there
+            return bool((self._absent.get(attr.ino) or 0) & _BITS.get(name, 0))
+        return name not in names
+
+    def note_absent(self, ino: int, name: bytes) -> None:
         """Record that the inode lacks this attribute. Only frequently requested names are kept."""
         bit = _BITS.get(name)
         if bit is not None:
@@ -39,6 +61,9 @@ class AbsentXattrs:
 
     def drop(self, ino: int) -> None:
         self._absent.drop(ino)
+        self._names.drop(ino)
 
     def clear(self) -> None:
+        """Forget all inodes, but not the ACLs."""
         self._absent.clear()
+        self._names.clear()

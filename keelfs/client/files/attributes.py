@@ -21,12 +21,21 @@ from typing import Final, Protocol, TypeVar
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
+from keelfs.client.attr import Attr, acl_id_of, inode_flags_of, is_named, times_of, without_names
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, check_owner, is_capable
+from keelfs.client.files.permission import (
+    CAP_CHOWN,
+    CAP_FOWNER,
+    CAP_LINUX_IMMUTABLE,
+    CAP_SYS_ADMIN,
+    check_owner,
+    is_capable,
+    is_unseen_root,
+    was_checked,
+)
 from keelfs.client.operations import (
     FATTR_ATIME,
     FATTR_ATIME_NOW,
@@ -166,7 +175,7 @@ class Attributes:
         valid = changes.valid & _SENT
         if not valid:
             attr = await self.ask_server(ino)
-            if caller.uid != attr.fields.uid and not is_capable(caller, CAP_CHOWN):
+            if caller.uid != attr.fields.uid and not (is_unseen_root(caller) or is_capable(caller, CAP_CHOWN)):
                 return attr
             valid = FATTR_KILL_SUIDGID
         request = pb.Request()
@@ -182,13 +191,9 @@ class Attributes:
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
         if self._needs_recheck(caller) and _needs_owner(valid):
-            try:
+            if valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
                 return await self._as_owner(change, changes, caller, partial(self._change, request, caller, fh or 0))
-            except FsError as error:
-                if error.errno != errno.EPERM or valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
-                    raise
             change.valid = FATTR_KILL_SUIDGID
-            change.ClearField("checked")
         return await self._change(request, caller, fh or 0)
 
     def _needs_recheck(self, caller: Caller) -> bool:
@@ -309,9 +314,13 @@ class Attributes:
             raise FsError(errno.EOPNOTSUPP)
         attr = self._attrs.get(ino) or await self.ask_server(ino)
         # The kernel checks this only since Linux 5.13, and against its cached owner.
-        if caller.uid != attr.fields.uid and not is_capable(caller, CAP_FOWNER):
+        is_checked_root = caller.checked_owner is not None and is_unseen_root(caller)
+        if not (
+            caller.uid == attr.fields.uid or is_checked_root or was_checked(attr, caller) or is_capable(caller, CAP_FOWNER)
+        ):
             raise FsError(errno.EPERM)
-        if (flags ^ inode_flags_of(attr)) & FIXED_FL and not is_capable(caller, CAP_LINUX_IMMUTABLE):
+        # The kernel has compared with the flags of a moment ago. Another mount may have protected the file since.
+        if (flags ^ inode_flags_of(attr)) & FIXED_FL and not (is_checked_root or is_capable(caller, CAP_LINUX_IMMUTABLE)):
             raise FsError(errno.EPERM)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
@@ -357,11 +366,14 @@ class Attributes:
             file.in_kernel.expect_write()
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
-        attr = self._attrs.get(ino)
-        is_absent = (attr is not None and lacks_xattrs(attr)) or self._cache.xattrs.is_absent(ino, name)
-        if is_absent and not self._cache.always_asks:
+        attr = None if self._cache.always_asks else self._attrs.get(ino)
+        if attr is not None and self._cache.xattrs.is_absent(attr, name):
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
-        return self._getxattr(ino, name, caller)
+        if name not in ACL_NAMES:
+            return self._getxattr(ino, name, caller)
+        if attr is None or not self._meta.attachment.settings.acl:
+            return self._cache.read_acl(ino, name)
+        return self._cache.xattrs.acls.get(acl_id_of(attr, name)) or self._cache.read_acl(ino, name)
 
     def _is_dirty(self, ino: int) -> bool:
         """Whether the file has written data whose commit will remove its capabilities."""
@@ -374,27 +386,35 @@ class Attributes:
         try:
             response = await self._cache.repeated_lookups.keep_during(ino, self._meta.read(request))
         except FsError as error:
-            if error.errno == errno.EOPNOTSUPP and name in ACL_NAMES:
-                # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
-                raise FsError(errno.ENODATA) from error
             is_current = self._attrs.fresh(ino, tick) and tick >= self._attrs.watch_ended_tick
             # Cache the attribute's absence only if the inode is already watched, because a forwarded error does not create a
             # watch.
             is_watched = is_current and self._attrs.get(ino) is not None
             if error.errno == errno.ENODATA and is_watched and not name.startswith(_VIRTUAL):
-                self._cache.xattrs.note(ino, name)
+                self._cache.xattrs.note_absent(ino, name)
             raise
         return bytes(response.data)
 
     def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:
         attr = None if self._cache.always_asks else self._attrs.get(ino)
-        return b"" if attr is not None and lacks_xattrs(attr) else self._listxattr(ino, caller)
+        names = None if attr is None else self._cache.xattrs.names_of(attr)
+        return self._listxattr(ino, caller) if names is None else self._visible_names(names, self._is_dirty(ino), caller)
 
     async def _listxattr(self, ino: int, caller: Caller) -> bytes:
-        hidden = (b"", _CAPABILITY) if self._is_dirty(ino) else (b"",)
+        is_dirty, attr = self._is_dirty(ino), self._attrs.get(ino)
         response = await self._meta.read(pb.Request(listxattr=pb.ListXattr(ino=ino)))
-        names = [name for name in response.data.split(b"\0") if name not in hidden]
-        if _TRUSTED in response.data and not is_capable(caller, CAP_SYS_ADMIN):
+        if attr is not None and self._attrs.get(ino) is attr:
+            self._cache.xattrs.note_names(attr, response.data)
+        return self._visible_names(response.data.split(b"\0")[:-1], is_dirty, caller)
+
+    def _visible_names(self, names: list[bytes], is_dirty: bool, caller: Caller) -> bytes:
+        """Encode the names for listxattr(2). The kernel protects the values of trusted attributes, but not their names."""
+        if is_dirty:
+            names = [name for name in names if name != _CAPABILITY]
+        if not self._meta.attachment.settings.acl:
+            names = [name for name in names if name not in ACL_NAMES]
+        has_trusted = any(name.startswith(_TRUSTED) for name in names)
+        if has_trusted and not (is_unseen_root(caller) or is_capable(caller, CAP_SYS_ADMIN)):
             names = [name for name in names if not name.startswith(_TRUSTED)]
         return b"".join(name + b"\0" for name in names)
 

@@ -24,7 +24,7 @@ from typing import Final
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.attr import Attr, data_version_of, is_named, lacks_xattrs, mode_of, nlink_of, size_of
+from keelfs.client.attr import Attr, data_version_of, is_named, mode_of, nlink_of, size_of
 from keelfs.client.data.append_call import STALLED_S, Appender
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
@@ -36,7 +36,14 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
 from keelfs.client.files.open_cache import OpenCacheEntry
 from keelfs.client.files.open_files import DIRECT_IO, Handle, OpenFile, flags_of
-from keelfs.client.files.permission import access_mask_for, enforced_cred, flags_allow, keeps_set_id, may_open
+from keelfs.client.files.permission import (
+    Permissions,
+    access_mask_for,
+    enforced_cred,
+    flags_allow,
+    is_certain_to_open,
+    keeps_set_id,
+)
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
@@ -81,6 +88,7 @@ class FileIo:
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         tick = self._attrs.tick
+        checked = self._attrs.get(parent) or self._attrs.former.get(parent)  # what the kernel last got of the directory
         try:
             attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
         except FsError as error:
@@ -93,12 +101,12 @@ class FileIo:
         file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
             if response.existed and flags & os.O_TRUNC:
-                await self._require_open(attr, flags, caller)
+                await self._require_open(attr, flags, caller, checked, response)
                 attr = await self._cut(file, flags, caller)
             elif response.existed:
                 # The watch comes first. During any other wait, an answer could replace the attributes without a comparison.
                 await self._ensure_watch(file, tick)
-                await self._require_open(attr, flags, caller)
+                await self._require_open(attr, flags, caller, checked, response)
             shown = await result_of(file.shown(attr, may_read=False))
         except BaseException:
             self._table.closed(file)
@@ -110,22 +118,36 @@ class FileIo:
             self._track_new_file(file, opened.fh)
         return shown, opened
 
-    async def _require_open(self, attr: Attr, flags: int, caller: Caller) -> None:
+    async def _require_open(self, attr: Attr, flags: int, caller: Caller, checked: Attr | None, created: pb.Response) -> None:
         """Check permissions on an existing file: the kernel thought that the name was free and checked only the directory."""
         if self._cache.kernel is not None and _needs_kernels_open(attr, flags, caller):
             raise FsError(errno.ESTALE, "the name has just been taken, so the kernel must look it up again")
         if not stat.S_ISREG(mode_of(attr)):
             raise FsError(errno.EACCES)
         self._require_mode(attr, flags)
-        # A container's root is checked locally, because the server would allow uid 0 everything.
-        may_be_container_root = caller.uid == 0 and caller.id_map is not None
-        if caller.enforce or not (lacks_xattrs(attr) or may_be_container_root):
+        if caller.enforce or self._cache.kernel is None:
             access = pb.Access(ino=attr.ino, mask=access_mask_for(flags), cred=enforced_cred(caller))
             await self._meta.read(pb.Request(access=access))
-        elif not may_open(attr, flags, caller):
-            raise FsError(errno.EACCES)
+        elif not await self._is_certain_to_open(attr, flags, caller, checked, Attr(created.parent_attr)):
+            raise FsError(errno.ESTALE, "the name has just been taken, so the kernel must check the file's permissions")
         if not flags_allow(attr, flags):
             raise FsError(errno.EPERM)
+
+    async def _is_certain_to_open(self, attr: Attr, flags: int, caller: Caller, checked: Attr | None, parent: Attr) -> bool:
+        """Return whether the kernel would allow the open.
+
+        Leaving every such open to the kernel is not enough: it starts again only once, and a lock file may be replaced twice.
+        """
+        if flags & os.O_TRUNC and mode_of(parent) & stat.S_ISVTX and attr.fields.uid not in (caller.uid, parent.fields.uid):
+            return False  # the kernel would apply fs.protected_regular only after the truncation
+        file, directory = await self._permissions(attr), await self._permissions(parent)
+        if checked is None or directory != await self._permissions(checked):
+            directory = None
+        return file is not None and is_certain_to_open(file, flags, directory, caller)
+
+    async def _permissions(self, attr: Attr) -> Permissions | None:
+        entries = await self._cache.access_acl(attr)
+        return None if entries is None else Permissions(attr.fields.uid, attr.fields.gid, entries)
 
     def _require_mode(self, attr: Attr, flags: int) -> None:
         if self.terms is not None and not self.terms.allows_open(flags, size_of(self._cache.local(attr))):

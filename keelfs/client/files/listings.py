@@ -442,6 +442,8 @@ class Listings:
         for entry in entries:
             name, ino, last_cookie, raw = entry.name, entry.ino, entry.cookie, entry.attr
             attr = self._learn(ino, raw, tick) if raw else None
+            if entry.xattr_names and attr is not None and attr.raw == raw and self._attrs.fresh(ino, tick):
+                self._cache.xattrs.note_names(attr, entry.xattr_names)
             if is_unchanged or not is_overtaken(name, marks_tick):
                 set_entry(DirItem(name, ino, entry.type, last_cookie, attr))
             else:

@@ -7,17 +7,23 @@ consistent with each other and invalidates those of the kernel.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
+import stat
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
 from keelfs.base.bounded import Recent
+from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import (
     Attr,
+    acl_id_of,
     data_version_of,
     is_named,
+    mode_of,
     nlink_of,
     parse,
     size_of,
@@ -30,7 +36,7 @@ from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
-from keelfs.client.cache.xattr_cache import AbsentXattrs
+from keelfs.client.cache.xattr_cache import XattrCache
 from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
@@ -38,6 +44,7 @@ from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
+from keelfs.core.inode import acl
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.objects.slices import ChunkMap
@@ -90,7 +97,7 @@ class MetadataCache:
         self.opens = OpenCache()
         self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
-        self.xattrs = AbsentXattrs()
+        self.xattrs = XattrCache()
         self.repeated_lookups = RepeatedLookups(meta)
         #: inode -> data_version of the pages that the kernel may hold. An open file's pages are always watched, so this mount's
         #: changes keep its entry current. A closed file's entry may be outdated (`check_pages`).
@@ -154,6 +161,33 @@ class MetadataCache:
         if is_named(attr) and self.attrs.fresh(attr.ino, tick) and not self.meta.is_leased(attr.ino):
             self.learn(attr.raw, tick)
             self.opens.put(attr.ino, data_version_of(attr), first)
+
+    async def read_acl(self, ino: int, name: bytes) -> bytes:
+        """Fetch an ACL, and cache it by its ID. Anyone may read it. Raises FsError."""
+        tick = self.attrs.tick
+        request = pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, with_attr=True))
+        try:
+            response = await self.repeated_lookups.keep_during(ino, self.meta.read(request))
+        except FsError as error:
+            if error.errno == errno.EOPNOTSUPP:
+                # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
+                raise FsError(errno.ENODATA) from error
+            raise
+        if self.attrs.fresh(0, tick):  # only the end of the stream overtakes this answer
+            self.xattrs.acls.put(acl_id_of(parse(response.attr), name), response.data)
+        return response.data
+
+    async def access_acl(self, attr: Attr) -> acl.Acl | None:
+        """Return the ACL that belongs to these attributes, or that their mode expresses. None if it has been replaced."""
+        acl_id = acl_id_of(attr, acl.ACCESS)
+        # Linux ignores an ACL whose mask is empty (acl_permission_check).
+        if not (acl_id and self.meta.attachment.settings.acl and mode_of(attr) & stat.S_IRWXG):
+            return acl.of_mode(mode_of(attr))
+        if self.xattrs.acls.get(acl_id) is None:
+            with contextlib.suppress(FsError):
+                await self.read_acl(attr.ino, acl.ACCESS)
+        value = self.xattrs.acls.get(acl_id)
+        return None if value is None else acl.decode(value)
 
     def local(self, attr: Attr) -> Attr:
         """The attributes, updated with local writes that are not committed yet."""
@@ -379,6 +413,7 @@ class MetadataCache:
         self.attrs.clear()
         self.dirs.clear(self.files)
         self.xattrs.clear()
+        self.xattrs.acls.clear()
         self.opens.clear()
         for file in self.files.values():
             file.stale, file.has_own_watch = True, False

@@ -2,15 +2,15 @@
 
 There are three such checks. The mount option default_permissions covers everything else.
 
-- When a create finds an existing file, the kernel has checked only the directory. So the permission bits are checked here. If
-  the file may have an ACL, the server is asked, with the caller's groups.
+- When a create finds an existing file, the kernel has checked only the directory. Unless the caller is certain to have the
+  permission (`is_certain_to_open`), the kernel is made to start again, and decides itself.
 - The kernel does not know the inode flags of a FUSE mount.
-- Before a change of permissions, the kernel checks its cached owner and group, however old they are. So `check_owner` checks
-  again.
+- Before a change of permissions, the kernel checks its cached owner and group, however old they are. If they may have been
+  outdated, `check_owner` checks again.
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
-capabilities there, and they count only in `check_owner` and, with the option `idmap`, in `may_open`. What /proc shows of a
+capabilities there, and they count only in `check_owner` and `is_certain_to_open`. What /proc shows of a
 caller is reliable while it waits for our answer: its PID cannot be reused, and its credentials cannot change.
 """
 
@@ -19,15 +19,18 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from functools import cache, cached_property
+from functools import cached_property
+from itertools import product
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.mount_table import FS_TYPE, parse_mounts, table_lines
+from keelfs.base.process_ids import has_own_proc
 from keelfs.base.user_namespace import IdRange, id_ranges
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
+from keelfs.core.inode import acl
 from keelfs.protos import meta_pb2 as pb
 
 CAP_CHOWN: Final = 0
@@ -38,6 +41,7 @@ CAP_LINUX_IMMUTABLE: Final = 9
 CAP_SYS_ADMIN: Final = 21
 CAP_MKNOD: Final = 27
 CAP_SETFCAP: Final = 31
+_GROUP_PAIRS_MAX: Final = 256  # that `is_certain_to_open` tries
 _PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 
@@ -54,21 +58,17 @@ def _status_of(pid: int) -> dict[str, str]:
 
 def is_valid_pid(pid: int) -> bool:
     """Return whether a request's PID is valid in our /proc. The PID is 0 for a caller outside the mount's PID namespace."""
-    return pid != 0 and _sees_callers()
+    return pid != 0 and has_own_proc()
 
 
-@cache
-def _sees_callers() -> bool:
-    """Return whether /proc uses the same PIDs as requests.
+def is_unseen_root(caller: Caller) -> bool:
+    """Return whether the request has uid 0, and /proc cannot show which capabilities its process has."""
+    return caller.uid == 0 and caller.id_map is None and not caller.enforce and not is_valid_pid(caller.pid)
 
-    If /proc was mounted in another PID namespace, a caller's PID would name a different process there.
-    """
-    try:
-        status = Path("/proc/self/status").read_text()
-    except OSError:
-        return False
-    numbers = next((line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:")), [])
-    return numbers == [str(os.getpid())]
+
+def was_checked(attr: Attr, caller: Caller) -> bool:
+    """Return whether the kernel has allowed the caller's change for the owner and group that the inode really has."""
+    return caller.checked_owner == (attr.fields.uid, attr.fields.gid)
 
 
 def groups_of(pid: int) -> frozenset[int]:
@@ -196,10 +196,12 @@ def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.O
         is_allowed = is_allowed or process.is_capable_over(CAP_CHOWN, inode.uid, inode.gid)
     else:
         is_allowed = is_owner or process.is_capable_over(CAP_FOWNER, inode.uid)
-    if not is_allowed:
+    if not (is_allowed or was_checked(attr, caller)):
         raise FsError(errno.EPERM, f"inode {attr.ino} belongs to {inode.uid}:{inode.gid}, so uid {caller.uid} may not do this")
     if not mode & stat.S_ISGID or not (is_chown or valid & FATTR_MODE):
         return pb.OwnerCheck(uid=inode.uid, gid=inode.gid if is_chown else None)
+    if was_checked(attr, caller) and not is_chown:  # the kernel has cleared the bit if the caller may not keep it
+        return pb.OwnerCheck(uid=inode.uid, gid=inode.gid)
     keeps = process.in_group(gid if valid & FATTR_MODE else inode.gid, if_invisible=stat.S_ISDIR(inode.mode))
     keeps = keeps or process.is_capable_over(CAP_FSETID, inode.uid, inode.gid)
     return pb.OwnerCheck(uid=inode.uid, gid=inode.gid, clears_setgid=not keeps)
@@ -217,7 +219,8 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
     This is for drivers to which the kernel does not pass its own decision.
     """
     gid = attr.fields.gid
-    return caller.gid == gid or gid in _in_volume(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
+    is_member = _Process(caller).in_group(gid, if_invisible=stat.S_ISDIR(attr.fields.mode))
+    return is_member or is_unseen_root(caller) or is_capable(caller, CAP_FSETID)
 
 
 def is_lent_root(caller: Caller) -> bool:
@@ -285,18 +288,39 @@ def enforced_cred(caller: Caller) -> pb.Cred:
     return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups)
 
 
-def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
-    """Whether the caller may open the file with these flags, by its permission bits."""
-    required = access_mask_for(flags)
-    fields = attr.fields
-    if caller.uid == fields.uid:
-        granted = fields.mode >> 6
-    elif caller.gid == fields.gid or fields.gid in _in_volume(groups_of(caller.pid), caller):
-        granted = fields.mode >> 3
-    else:
-        granted = fields.mode
-    if granted & required == required:
-        return True
-    if caller.id_map is not None:
-        return _Process(caller).is_capable_over(CAP_DAC_OVERRIDE, fields.uid, fields.gid)
-    return is_capable(caller, CAP_DAC_OVERRIDE)
+class Permissions(NamedTuple):
+    """The owner and the group of an inode, and its access ACL or the ACL that its mode expresses."""
+
+    uid: int
+    gid: int
+    entries: acl.Acl
+
+    def groups(self) -> set[int]:
+        return {self.gid, *(entry.id for entry in self.entries if entry.tag == acl.GROUP)}
+
+    def allow(self, mask: int, uid: int, groups: set[int]) -> bool:
+        if uid == self.uid:
+            return self.entries[0].perm & mask == mask
+        return acl.permits(self.entries, mask, uid, self.gid, groups.__contains__)
+
+
+def is_certain_to_open(file: Permissions, flags: int, directory: Permissions | None, caller: Caller) -> bool:
+    """Return whether the kernel would allow this open to a caller whom it has allowed to create a file in `directory`.
+
+    A request has no supplementary groups. But in a team's directory, all groups that may create a file may also open it. If
+    any set of groups has the first right without the second, then so have two of them: one that the directory lets in, and one
+    that the file keeps out.
+    """
+    mask = access_mask_for(flags)
+    if is_identified(caller):
+        if file.allow(mask, caller.uid, {caller.gid, *_in_volume(groups_of(caller.pid), caller)}):
+            return True
+        return _Process(caller).is_capable_over(CAP_DAC_OVERRIDE, file.uid, file.gid)
+    admitting = {caller.gid} if directory is None else {caller.gid, *directory.groups()}
+    barring = {caller.gid, *file.groups()}
+    if len(admitting) * len(barring) > _GROUP_PAIRS_MAX:
+        return False
+    possible = [{caller.gid, *pair} for pair in product(admitting, barring)]
+    if directory is not None and caller.id_map is None:
+        possible = [groups for groups in possible if directory.allow(os.W_OK | os.X_OK, caller.uid, groups)]
+    return bool(possible) and all(file.allow(mask, caller.uid, groups) for groups in possible)

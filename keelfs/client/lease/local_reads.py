@@ -81,7 +81,8 @@ def _read_slices(txn: ReadTxn, request: pb.ReadSlices) -> pb.Response:
 
 
 def _getxattr(txn: ReadTxn, request: pb.GetXattr) -> pb.Response:
-    return pb.Response(data=reads.getxattr(txn, request.ino, request.name, decode_cred(request.cred)))
+    value = reads.getxattr(txn, request.ino, request.name, decode_cred(request.cred))
+    return pb.Response(data=value, attr=attr_of(reads.getattr(txn, request.ino)) if request.with_attr else b"")
 
 
 def _listxattr(txn: ReadTxn, request: pb.ListXattr) -> pb.Response:

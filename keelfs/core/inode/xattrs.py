@@ -115,6 +115,16 @@ def require_capacity(before: Inode, after: Inode) -> None:
         raise FsError(errno.ENOSPC, f"an inode has at most {XATTRS_MAX} attributes")
 
 
+def count(inode: Inode) -> int:
+    """Return the number of the inode's attributes, apart from ACLs."""
+    return inode.xattr_list // _COUNT_UNIT
+
+
+def list_bytes(inode: Inode) -> int:
+    """Return an upper bound for the length of the list of its attributes' names."""
+    return inode.xattr_list % _COUNT_UNIT
+
+
 def listed(name: bytes) -> int:
     """Return what one attribute adds to `Inode.xattr_list`. An ACL adds to the list's length, but not to the count."""
     return len(name) + 1 + (0 if name in acl.NAMES else _COUNT_UNIT)

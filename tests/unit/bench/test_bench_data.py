@@ -77,7 +77,9 @@ def test_the_benchmark_projects_throughput_from_the_bottleneck_of_each_case():
 
 def test_the_benchmark_report_states_the_origin_of_the_juicefs_build():
     options = Namespace(rounds=3, scale=1, mount_options=[], origins="a third party's build")
-    assert conditions(options, "JuiceFS 1.4.2").endswith("3 rounds; JuiceFS 1.4.2. Origins: a third party's build.")
+    assert conditions(options, "JuiceFS 1.4.2").endswith(
+        "3 rounds; JuiceFS 1.4.2. Origins: a third party's build. The programs ran as a plain user in a team's directory."
+    )
     assert conditions(options, "").endswith("3 rounds.")
 
 

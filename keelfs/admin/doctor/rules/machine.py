@@ -42,7 +42,7 @@ FEATURES: Final = (
     Feature(
         InitFlag.HAS_EXPIRE_ONLY,
         0,
-        "names are cached for at most 1 s, and other mounts wait that long for exclusive leases",
+        "the kernel caches names for at most 20 ms, so repeated lookups are slower",
         "upgrade to Linux 6.5 or later",
     ),
     Feature(

@@ -74,7 +74,7 @@ CASES = (
     (f.Fuse(error="modprobe fuse"), "fuse", "problem", "modprobe fuse"),
     (f.Fuse(error="no device", needed=False), "fuse", "skipped", "no device"),
     (replace(FUSE, flags=WANTED & ~InitFlag.HANDLE_KILLPRIV_V2), "fuse-features", "warning", "each write costs"),
-    (replace(FUSE, flags=WANTED & ~InitFlag.HAS_EXPIRE_ONLY, minor=31), "fuse-features", "warning", "at most 1 s"),
+    (replace(FUSE, flags=WANTED & ~InitFlag.HAS_EXPIRE_ONLY, minor=31), "fuse-features", "warning", "at most 20 ms"),
     (f.UserMounts(False, "", False, True), "fusermount", "warning", "install the package fuse3"),
     (f.UserMounts(False, "/bin/f", False, True), "fusermount", "warning", "chmod u+s /bin/f"),
     (f.UserMounts(False, "/bin/f", True, False), "allow-other", "warning", "user_allow_other >> /etc/fuse.conf"),
