@@ -20,7 +20,6 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec, replies
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.intake import BUFFER_BYTES
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
@@ -31,6 +30,10 @@ REQUEST_FILE: Final = "request"
 #: A mount of a snapshot may work without OPEN requests. In its `SavedConnection.source`, this text separates the directory from
 #: the snapshot's number.
 WITHOUT_OPENS: Final = " without opens, snapshot "
+_INTERRUPT_BIT: Final = 1  # FUSE_INT_REQ_BIT; the numbers of requests are even
+_RECENT_MAX: Final = 1 << 18
+#: If the kernel cannot resend, the records need room for this many waiting WRITEs of 1 MiB (slots.SLABS_MAX).
+_BACKGROUND_MAX: Final = 128
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
@@ -73,7 +76,7 @@ class FuseConnection:
     """A FUSE connection that a worker starts or continues.
 
     `saved` is None until INIT is answered. `first` is a request that has already been read, and must still be served. `buffer`
-    is shared memory with the last request that was read, so that a successor can fail it on kernels that cannot resend.
+    is shared memory with the last request that was read, so that a successor can serve it on kernels that cannot resend.
     """
 
     def __init__(self, directory: Path, fd: int) -> None:
@@ -83,18 +86,19 @@ class FuseConnection:
         self.saved = load_saved(directory)
         with open(os.open(directory / REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
             os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
-            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
+            # A page fault fails in a process that is being killed, and the kernel then fails the request that it is copying.
+            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
         if self.saved is not None:
             # The earlier worker may have died between saving the reply to INIT and sending it. A duplicate is harmless.
             self._write(bytes.fromhex(self.saved.reply))
             if self.resends:
                 self._write(_RESEND)
-            else:
-                # This kernel cannot resend. Fail the request that the worker read last, or its caller would hang forever.
-                self.refuse(self._header.unique, is_lookup=self._header.opcode == Opcode.LOOKUP)
+            elif self._header.opcode != Opcode.INIT and self.is_unanswered(self._header.unique):
+                self.first = self.buffer[: self._header.length]
+                return
         self.first = self._read()
         # The buffer is a file and the volume may be encrypted, so do not leave the plaintext of a write in it.
-        if self.first and self._header.opcode == Opcode.WRITE:
+        if self.resends and self.first and self._header.opcode == Opcode.WRITE:
             self.buffer[p.IN_HEADER.size : len(self.first)] = bytes(len(self.first) - p.IN_HEADER.size)
         if self.first and self._header.opcode == Opcode.INIT:
             (directory / CONNECTION_FILE).unlink(missing_ok=True)
@@ -121,6 +125,8 @@ class FuseConnection:
         except ClientError:
             self._write(replies.error(header.unique, errno.EPROTO))
             raise
+        if not agreed.has(InitFlag.HAS_RESEND):
+            options = options._replace(max_background=min(options.max_background, _BACKGROUND_MAX))
         reply = replies.body(header.unique, init_reply(init, agreed, options))
         self.saved = SavedConnection(source, *agreed, reply.hex(), path, device)
         # Save before answering. The kernel sends INIT only once, so a successor has no other way to learn the result.
@@ -128,10 +134,22 @@ class FuseConnection:
         self._write(reply)
         return self.saved
 
-    def refuse(self, unique: int, *, is_lookup: bool) -> None:
-        """Answer a request with an error. This has no effect if it was already answered."""
-        if unique:
-            self._write(replies.error(unique, KEEPS_NAME if is_lookup else errno.EIO))
+    def is_unanswered(self, unique: int) -> bool:
+        """Ask the kernel whether it waits for the answer to a request that a worker has read.
+
+        The question is EAGAIN as the reply to that request's INTERRUPT. If there was an INTERRUPT, the kernel sends it again.
+        Otherwise it fails with EINVAL, or with ENOENT for a request that it does not know (fuse_dev_do_write).
+        """
+        try:
+            os.write(self.fd, replies.error(unique | _INTERRUPT_BIT, errno.EAGAIN))
+        except OSError as error:
+            return error.errno == errno.EINVAL
+        return True
+
+    def recent_requests(self) -> range:
+        """Return the numbers of the requests before the last one that was read, as many as can be tried in a second."""
+        last = self._header.unique & ~_INTERRUPT_BIT
+        return range(last, 0, -2)[:_RECENT_MAX]
 
     def _read(self) -> bytes:
         os.set_blocking(self.fd, False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import errno
 import struct
@@ -10,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.operations import Caller, Operations
 from keelfs.client.statistics.meter import RequestMeter
@@ -63,7 +65,7 @@ class RecordingDriver(KernelDriver):
         self._resends = connection.resends
         super().__init__(connection.fd, operations, options, mount=mount, meter=meter)
         if not self._resends:
-            # This kernel cannot resend. Read into shared memory, so that a successor can find the last request and fail it.
+            # This kernel cannot resend. Read into shared memory, so that a successor can find the last request.
             self._read_into(connection.buffer)
             # Use no threads, because a successor could not find a request or an answer that one of them was handling.
             self._senders = None
@@ -71,6 +73,8 @@ class RecordingDriver(KernelDriver):
         self._tree = tree
         self._ctx.truncations = records.truncations()
         self._recorded = records.requests
+        self._records = records
+        self._replayed: set[int] = set()  # the requests that this worker has taken from the records
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
         #: Handles of earlier workers, by the request that opened them.
@@ -92,18 +96,10 @@ class RecordingDriver(KernelDriver):
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
-        if not self._resends:
-            # Pending writes are failed below, after which the kernel may send truncations that must be refused
-            # (kernel/truncations.py). The handles of these writes are not recorded, so mark all writable handles.
-            for volume in self._tree:
-                for ino, fh in volume.records.inherited_writers:
-                    self._ctx.truncations.write_failed(ino, fh)
-            # The kernel will not resend the requests that were pending. Without an answer, their callers would hang forever.
-            for unique, (opcode, _) in self._recorded.tries.items():
-                self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
         # The notifier skips inodes that are not in the node table, so inherited open files would keep their stale pages.
         self._ctx.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
-        self._notifier.old_acls.update(self._ctx.nodes)
+        for ino in (self._root, *self._ctx.nodes):
+            self._notifier.note_inherited(ino)
 
     async def serve(self) -> None:
         # uvloop polls the descriptor before it runs this callback. A read at that point could start the intake thread, and
@@ -143,22 +139,58 @@ class RecordingDriver(KernelDriver):
                 self._opened_by.clear()
             return size
 
-        if first:
+        if self._continues and not self._resends:
+            self._replay(first)
+        elif first:
             self._frame[: len(first)] = first
             self._receive(len(first))
         self._read = read_until_empty
         self._on_readable()
 
+    def _replay(self, last: bytes) -> None:
+        """Serve the requests that earlier workers have left unanswered. `last` is in the shared buffer, and must stay there."""
+        requests = {}
+        for unique, copy in self._recorded.copies.items():
+            # Ask the kernel, because a worker may have died between an answer and the removal of its record.
+            if self._connection.is_unanswered(unique):
+                with contextlib.suppress(FsError):
+                    requests[unique] = self._records.top.writes.decrypt(copy.slot, copy.order, copy.head)
+        if last:
+            requests[_unpack_start(last)[1]] = last
+        self._replayed.update(requests)
+        self._fail_lost_requests()
+        for request in requests.values():
+            self._receive_from(request, len(request))
+
+    def _fail_lost_requests(self) -> None:
+        """Answer the requests that have no usable copy, because the records are damaged or from 0.4.0, or they would hang."""
+        candidates = self._connection.recent_requests() if self._records.were_lost else [*self._recorded.open]
+        lost = [unique for unique in candidates if unique not in self._replayed and self._connection.is_unanswered(unique)]
+        # A failed write may be followed by a truncation that must be refused (kernel/truncations.py).
+        for volume in self._tree if lost else ():
+            for ino, fh in volume.records.inherited_writers:
+                self._ctx.truncations.write_failed(ino, fh)
+        for unique in lost:
+            self._send_error(unique, errno.EIO)
+
     def _receive(self, size: int) -> float:
         opcode, unique, nodeid = _unpack_start(self._buffer)
         if self._continues and nodeid > p.ROOT_ID and nodeid not in self._ctx.nodes:
             self._ctx.nodes.add(nodeid)  # the kernel got this inode from an earlier worker
-            self._notifier.old_acls.add(nodeid)
+            self._notifier.note_inherited(nodeid)
         if opcode in _CHANGING:
             self._recorded.begin(unique & _UNIQUE_MASK)
-        if unique & p.UNIQUE_RESEND and opcode in self._routes:
-            return self._receive_again(size, opcode, unique, nodeid)
-        return super()._receive(size)
+        if self._is_resent(unique) and opcode in self._routes:
+            now_s = self._receive_again(size, opcode, unique, nodeid)
+        else:
+            now_s = super()._receive(size)
+        # The next request will overwrite this one in the shared buffer.
+        if not self._resends and unique in self._pending and unique not in self._recorded.copies:
+            self._recorded.keep_copy(unique, self._frame[:size], self._records.top.writes.encrypt)
+        return now_s
+
+    def _is_resent(self, unique: int) -> bool:
+        return bool(unique & p.UNIQUE_RESEND) or unique in self._replayed
 
     def _receive_again(self, size: int, opcode: int, unique: int, nodeid: int) -> float:
         """Handle a request that the kernel has resent after a takeover."""
@@ -204,11 +236,7 @@ class RecordingDriver(KernelDriver):
         awaitable: Awaitable[Any],
         ctx: RouteContext | None = None,
     ) -> None:
-        if not self._resends:
-            # Record the request, so that a successor can fail it. This kernel never resends, so the request needs no blame, and
-            # that field is reused for the opcode.
-            self._recorded.note_try(unique, route.opcode, time.monotonic())
-        elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:
+        if self._is_resent(unique) and route.opcode in _NAMING:
             # The name may have changed since the outcome was recorded, so the kernel must not cache it.
             ctx = self._ctx.uncacheable()
         super()._answer_later(unique, route, ino, request, caller, awaitable, ctx)

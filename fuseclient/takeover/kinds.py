@@ -27,6 +27,7 @@ OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value
 UNREPORTED: Final = 130  # a bitmap of inodes whose reads the servers have not recorded yet
 CACHED: Final = 131  # a bitmap of inodes that the kernel can read without sending a request
+REQUEST: Final = 132  # a waiting request that the kernel cannot resend. Head: unique, and the wrapped key if it is encrypted
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"

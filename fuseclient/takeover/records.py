@@ -242,6 +242,7 @@ class TakeoverRecords:
     def __init__(self, slots: Slots) -> None:
         """Load the records of all volumes. Raises DamagedRecords."""
         self.slots = slots
+        self.were_lost = False  # these records replace damaged ones
         self.attached: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
         sections: dict[int, list[SlotRecord]] = {}
@@ -250,7 +251,12 @@ class TakeoverRecords:
         records = sections.pop(0, [])
         main_section = Section(slots, 0, records)
         self.requests, self.notes = RecordedRequests(main_section), WorkerNotes(main_section)
-        loaders = {kinds.OUTCOME: self.requests.load, kinds.TRIES: self.requests.load, kinds.NOTE: self.notes.load}
+        loaders = {
+            kinds.OUTCOME: self.requests.load,
+            kinds.TRIES: self.requests.load,
+            kinds.REQUEST: self.requests.load_copy,
+            kinds.NOTE: self.notes.load,
+        }
         try:
             for record in records:
                 if record.kind in loaders:
@@ -321,6 +327,7 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         draft = path.with_suffix(".next")
         draft.unlink(missing_ok=True)
         records = _read(draft)
+        records.were_lost = True
         records.top.changes.note_loss()
         records.tree.set_loss(ANY_VOLUME, is_due=True)
         draft.replace(path)

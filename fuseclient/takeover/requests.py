@@ -3,10 +3,13 @@
 After a takeover the kernel sends such a request again, with the same number, and the new worker runs it from the start. If an
 earlier worker has already made one of the request's changes, the recorded outcome is used instead of repeating the change
 (invariant T3).
+
+If the kernel cannot resend, each request that has to wait is recorded whole, and the new worker takes it from the records.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
 
@@ -33,6 +36,23 @@ class RecordedRequests:
         self.earlier: dict[int, dict[str, pb.Response]] = {}
         self.tries: dict[int, tuple[int, float]] = {}  # by request: its blame and its last attempt, from earlier workers
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
+        #: By request, oldest first: its copy, if the kernel cannot resend it. The head is only the wrapped key.
+        self.copies: dict[int, SlotRecord] = {}
+
+    def load_copy(self, record: SlotRecord) -> None:
+        (unique,) = kinds.OUTCOME_HEAD.unpack_from(record.head)
+        self.copies[unique] = record._replace(head=record.head[kinds.OUTCOME_HEAD.size :])
+        self.expect(unique)
+
+    def keep_copy(
+        self, unique: int, request: memoryview, encrypt: Callable[[int, memoryview], tuple[bytes, bytes | memoryview]]
+    ) -> None:
+        """Record a request as the kernel has sent it."""
+        order = self._slots.next_order()
+        wrapped_key, stored = encrypt(order, request)
+        slot = self._slots.put(kinds.REQUEST, order, kinds.OUTCOME_HEAD.pack(unique) + wrapped_key, stored)
+        self.copies[unique] = SlotRecord(slot, kinds.REQUEST, order, wrapped_key)
+        self.open.setdefault(unique, {})
 
     def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.TRIES:
@@ -91,6 +111,8 @@ class RecordedRequests:
 
     def answered(self, unique: int) -> None:
         """Drop a request's records. Call this only after the reply, because until then the kernel could resend it."""
+        if unique in self.copies:
+            self._slots.erase(self.copies.pop(unique).slot)  # it may have plain data of an attached, encrypted volume
         slots = self.open.pop(unique, None)
         if slots:
             for slot in slots.values():

@@ -140,6 +140,13 @@ class Slots:
             self._map[slot] = 0
             self._free[self._sizes[(slot - _HEADER_BYTES) // _SLAB_BYTES]].append(slot)
 
+    def erase(self, slot: int) -> None:
+        """Drop a record, and overwrite its contents."""
+        self.drop(slot)
+        if slot != MISSING:
+            size = sum(_SLOT.unpack_from(self._map, slot + 1)[2:])
+            self._map[slot + _HEAD_AT : slot + _HEAD_AT + size] = bytes(size)
+
     def _mark_incomplete(self) -> int:
         if not self._missing:
             _log.warning("the takeover records' disk is full; a crash now would lose unsynced changes. Free some space")
@@ -190,7 +197,7 @@ class Section:
 
     def __init__(self, slots: Slots, number: int, records: Sequence[SlotRecord] = ()) -> None:
         self.number = number
-        self.put, self.drop, self.data = slots.put, slots.drop, slots.data
+        self.put, self.drop, self.erase, self.data = slots.put, slots.drop, slots.erase, slots.data
         last_order = records[-1].order if records else number << _ORDER_BITS
         self.next_order = itertools.count(last_order + 1).__next__
 

@@ -119,18 +119,25 @@ class RecordedWrites:
 
     def put(self, order: int, head: bytes, data: memoryview) -> int:
         """Add the record of a write, and return its slot."""
-        if self._cipher is None:
-            return self.slots.put(kinds.WRITE, order, head, data)
-        return self.slots.put(kinds.ENCRYPTED_WRITE, order, head + self._wrapped_key, self._cipher.encrypt(order, data))
+        wrapped_key, stored = self.encrypt(order, data)
+        return self.slots.put(kinds.ENCRYPTED_WRITE if wrapped_key else kinds.WRITE, order, head + wrapped_key, stored)
+
+    def encrypt(self, order: int, data: memoryview) -> tuple[bytes, bytes | memoryview]:
+        """Return the wrapped key and the stored form of a record's data. An unencrypted volume has no key."""
+        return (b"", data) if self._cipher is None else (self._wrapped_key, self._cipher.encrypt(order, data))
 
     def data(self, write: RecordedWrite) -> bytes:
         """The bytes of an inherited write. Raises FsError."""
-        stored = self.slots.data(write.slot)
-        if not write.wrapped_key:
+        return self.decrypt(write.slot, write.order, write.wrapped_key)
+
+    def decrypt(self, slot: int, order: int, wrapped_key: bytes) -> bytes:
+        """Return the data of a record. Raises FsError."""
+        stored = self.slots.data(slot)
+        if not wrapped_key:
             return stored
-        candidates = (cipher.unwrap(data_key, write.wrapped_key) for data_key in reversed(self._data_keys))
+        candidates = (cipher.unwrap(data_key, wrapped_key) for data_key in reversed(self._data_keys))
         key = next(filter(None, candidates), None)
-        data = None if key is None else cipher.Cipher(key, _CONTEXT).decrypt(write.order, stored)
+        data = None if key is None else cipher.Cipher(key, _CONTEXT).decrypt(order, stored)
         if data is None:
             raise FsError(errno.EIO, "a write in the takeover records cannot be decrypted")
         return data
