@@ -16,7 +16,7 @@ COMPILE := $(LOCK) pyproject.toml
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel package-tree deb rpm chart packages needs-root setup-dist setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system file-io upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel package-tree deb rpm chart packages needs-root setup-dist setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system file-io kernels setup-kernels upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 ##@ Getting started
 
@@ -110,6 +110,10 @@ system: setup-dev ## the random test of the whole system, for an hour or SECONDS
 
 file-io: setup-dev ## random file I/O on mounts against a local disk, for half an hour; SEED=S repeats a run; needs root
 	.ci/test -n0 --full --budget=$(or $(BUDGET),7.5) $(if $(SEED),--seed=$(SEED)) tests/system/fuse/test_fuse_beside_local.py -k test_file_io
+
+kernels: setup-dev setup-kernels compile-tests ## the tests of the mount on Debian's Linux 5.10, 6.1 and 6.12; KERNELS=5.10 and TESTS=FILE select; needs root
+	$(BIN)/python -m compileall -q keelfs keelfs/*/ jepsen
+	$(BIN)/python -m tests.kernels $(if $(KERNELS),--kernels=$(KERNELS)) $(TESTS)
 
 upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/kit/real/releases.py chooses the two releases
 	$(BIN)/python -m pytest -s tests/system/cluster/test_rolling_upgrade.py
@@ -217,6 +221,9 @@ setup-packages:
 
 setup-slurm:
 	PYTHON="$(PYTHON)" .ci/setup slurm
+
+setup-kernels:
+	PYTHON="$(PYTHON)" .ci/setup kernels
 
 setup-full:
 	PYTHON="$(PYTHON)" .ci/setup full

@@ -13,18 +13,13 @@ from pathlib import Path
 from typing import Final
 
 from bench.programs import BenchError, run
+from jepsen import pods
 
-UID: Final = 4002
-TEAM: Final = 5199
+UID: Final = pods.COLLEAGUE
+TEAM: Final = pods.TEAM
+become: Final = pods.become_colleague
 #: Runs the command that follows as the colleague.
 PREFIX: Final = ("setpriv", f"--reuid={UID}", f"--regid={UID}", f"--groups={TEAM}")
-
-
-def become() -> None:
-    """Switch this process to the colleague for good."""
-    os.setgroups([TEAM])
-    os.setgid(UID)
-    os.setuid(UID)
 
 
 def share(directory: Path, *, acl: bool = True) -> None:

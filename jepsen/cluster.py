@@ -21,6 +21,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 
+from jepsen import pods
 from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
@@ -89,6 +90,8 @@ class Hosts:
     mirror: str = ""
     subdir: str = ""  # if set, each mount has its own identity, with a grant for only this directory
     caches: tuple[str, ...] = ()  # cache hosts; if there are any, the mounts form a cache group with them
+    pods: tuple[str, ...] = ()  # the clients whose mounts are like a pod's; with `subdir`, they have a token
+    offer: str = ""  # the older kernel whose features these mounts get (pods.OFFERS)
     trash_days: int = 0
     raft_groups: int = 1
     volumes: tuple[Placed, ...] = (Placed(VOLUME, FIRST, ""),)  # each is attached at a junction of the previous one
@@ -128,6 +131,7 @@ class Cluster:
         self.volumes = [volume.name for volume in hosts.volumes]
         self._placed = hosts.volumes
         self._subdir = hosts.subdir
+        self._pods, self._offer = hosts.pods, hosts.offer
         self._trash_days = hosts.trash_days
         self._module = tuple(module)
         self._session_ttl_s = equipment.session_ttl_s
@@ -198,13 +202,20 @@ class Cluster:
         if self._subdir:
             url += f"/{self._subdir}"
             options += ["--tls-cert", self.plan.certs / f"{client}.crt", "--tls-key", self.plan.certs / f"{client}.key"]
-        return Program(
+        module, env = self._module, dict(self.plan.client_env)
+        if client in self._pods:
+            module = ("-m", pods.__name__, *module[1:])
+            env[pods.OFFER_VARIABLE] = self._offer
+            options += ["--token-file", self.home / f"{client}.token"] if self._subdir else []
+        mount = Program(
             ["mount", url, self.mountpoint(client), *options],
             self.home / f"{client}.log",
             prefix=self.lab.prefix(client),
-            module=self._module,
-            env=self.plan.client_env,
+            module=module,
+            env=env,
         )
+        mount.pid_namespace = pods.pid_namespace() if client in self._pods else ""
+        return mount
 
     def start(self) -> None:
         """Bootstrap the cluster with its volume and backups, and mount it. Raises HarnessError, ClientError."""
@@ -243,6 +254,10 @@ class Cluster:
         for client in self.mounts:
             make_client(self.plan.certs, client)
             self.admin.add_grant(grants.encode(grants.Grant(client, grants.Role.MOUNT, VOLUME, path)))
+        for client in self._pods:
+            command = [sys.executable, *KEELFS, "token", "create", f"{self.plan.url}/{self._subdir}", "--offline", "--ttl=30d"]
+            command += [f"--grant={client}", f"--out={self.home}/{client}.token"]
+            subprocess.run(command, env={**os.environ, **self.plan.client_env}, check=True, capture_output=True)
 
     def _start_store(self) -> dict[str, object]:
         """Start the object server, if there is one, and return the volume's settings.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.errors import HarnessError
+from jepsen.pods import in_pid_namespace
 
 KEELFS: Final = ("-m", "keelfs")
 END_S: Final = 60.0
@@ -49,6 +51,7 @@ class Program:
         self.arguments = [str(argument) for argument in arguments]
         self.log = log
         self.prefix = tuple(prefix)
+        self.pid_namespace = ""  # the file of the namespace that it runs in, if not in ours
         self._module = tuple(module)
         self.env = {**os.environ, **(env or {})}
         self._child: subprocess.Popen[bytes] | None = None
@@ -83,7 +86,8 @@ class Program:
 
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> subprocess.Popen[bytes]:
         """Spawn the process in a new session. It writes its output to `log`, and inherits the descriptor `ready`."""
-        return subprocess.Popen(
+        start = functools.partial(
+            subprocess.Popen[bytes],
             [*self.prefix, sys.executable, *self._module, *arguments],
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -92,6 +96,7 @@ class Program:
             env=self.env,
             start_new_session=True,
         )
+        return in_pid_namespace(self.pid_namespace, start) if self.pid_namespace else start()
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the process, if it is running."""

@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen import disk, group, network, worker
+from jepsen import disk, group, network, pods, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, describe_effects
@@ -65,6 +65,7 @@ _AFTER_S: Final = 2.0  # time after the last fault
 _STAGE_S: Final = 120.0
 #: Matches the log line of a server that crashed with an exception that no fault explains.
 _CRASH: Final = re.compile(r"the server failed: (?:Assertion|Attribute|Index|Key|Name|Runtime|Type|Value)Error.*")
+_WHOLE_VOLUME: Final = ("calls", "changes", "snapshots", *WITH_GROUP, *VOLUMES)  # workloads that cannot mount a subdirectory
 _GROUPS: Final = 3  # Raft groups, if several are needed
 
 
@@ -108,7 +109,7 @@ def why_unrunnable(plan: Plan) -> str:
     if not suits(plan.workload, plan.nemesis):
         lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
-    if plan.subdir and plan.workload in ("calls", "changes", "snapshots", *WITH_GROUP, *VOLUMES):
+    if plan.subdir and plan.workload in _WHOLE_VOLUME:
         return f"{plan.workload} needs mounts of the whole volume"
     if plan.attached and (
         plan.subdir or plan.workload in (*IN_FIRST_GROUP, *WITH_ABSENCES, *WITH_GROUP, *WITH_TRASH, *VOLUMES)
@@ -151,14 +152,20 @@ def hosts(plan: Plan) -> Hosts:
     groups = plan.groups or (_GROUPS if needs_groups else 1)
     places = VOLUMES.get(plan.workload, {VOLUME: ""} | ({plan.attached: _FOLDER} if plan.attached else {}))
     first = 0 if plan.workload in IN_FIRST_GROUP else 1 + plan.seed
+    clients = tuple(f"client{number}" for number in range(len(consistency)))
+    # A token expires by the servers' clocks.
+    is_claim = not (plan.attached or plan.workload in _WHOLE_VOLUME or NEMESES[plan.nemesis].needs.clocks)
+    subdir = plan.subdir or ("claim" if is_claim else "")
     return Hosts(
         nodes=nodes,
-        clients=tuple(f"client{number}" for number in range(len(consistency))),
+        clients=clients,
+        pods=clients[plan.seed % 2 :: 2],
+        offer=[*pods.OFFERS][plan.seed % len(pods.OFFERS)],
         consistency=consistency,
         preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
-        subdir="" if plan.workload in WITH_TRASH else plan.subdir,
+        subdir="" if plan.workload in WITH_TRASH else subdir,
         trash_days=int(plan.workload in WITH_TRASH),
         caches=group.HOSTS if plan.workload in WITH_GROUP else (),
         raft_groups=groups,
@@ -195,6 +202,7 @@ def run(plan: Plan, results: Path, report: Callable[[str], None], work: Callable
     folder = results / f"{stamp}-{plan.workload}-{plan.nemesis}-{plan.seed}{'-' if plan.defect else ''}{plan.defect}"
     folder.mkdir(parents=True)
     home = Path(tempfile.mkdtemp(prefix="jepsen-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
+    home.chmod(0o755)  # the colleague walks through it
     janitor = Janitor(home)
     run_log = RunLog()
     try:

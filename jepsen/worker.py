@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from jepsen.workloads import WORKLOADS
+from jepsen import pods
+from jepsen.workloads import AS_ROOT, WORKLOADS
 from jepsen.workloads.workload import Recorder
 
 PREPARE: Final = "prepare"
@@ -69,12 +70,16 @@ def main(arguments: list[str]) -> int:
     workload, root = WORKLOADS[task.workload], Path(task.root)
     if task.stage == PREPARE:
         root.mkdir(exist_ok=True)  # it may be a junction
+        if task.workload not in AS_ROOT:
+            pods.share(root)
         workload.prepare(root)
         return 0
     file = os.open(task.history, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     if task.stage == FINISH:
         workload.finish(root, Recorder(file, task.began, task.client, FINISHER, random.Random(task.seed)))
         return 0
+    if task.workload not in AS_ROOT:
+        pods.become_colleague()
     stop = threading.Event()
     threads = []
     for process in range(task.processes):

@@ -21,9 +21,10 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from tests import groups, random_tests, selection, skips, time_limits
+from tests import groups, random_tests, real_users, selection, skips, time_limits
 from tests.kit.needs import require
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
+from tests.kit.real.pod_traits import CHOICE, Trait
 from tests.kit.real.zygote import REAL, zygote
 
 #: The time limit of a test that is marked `full` and sets no limit itself. Other tests get the limit in pyproject.toml.
@@ -104,7 +105,7 @@ def _own_logging() -> Iterator[None]:
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    for plugin in (selection, random_tests, skips):
+    for plugin in (selection, random_tests, real_users, skips):
         pluginmanager.register(plugin)
 
 
@@ -192,8 +193,12 @@ def emulators(scratch: Path) -> Iterator[object]:
 @pytest.fixture(scope="module")
 def cluster(scratch: Path) -> Iterator[Cluster]:
     """One server with a volume in a file:// store, mounted once; shared by the tests of a module."""
+    require("fuse")
     with Cluster(Path(tempfile.mkdtemp(dir=scratch))) as running:
-        running.start_mounted()
+        running.start()
+        if Trait.TOKEN in CHOICE.allowed:
+            running.confine()
+        running.mount("mnt")
         yield running
 
 

@@ -20,16 +20,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        goal: [kubernetes, slurm, system, jepsen]
+        goal: [kubernetes, slurm, system, jepsen, kernels]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: chmod o+x ~ # tests run the checkout as other users
-      - run: sudo env "PATH=$PATH" make ${{ matrix.goal }}
+      - run: sudo env "PATH=$PATH" "DEBIAN_MIRROR=$DEBIAN_MIRROR" make ${{ matrix.goal }}
+        env:
+          DEBIAN_MIRROR: ${{ vars.DEBIAN_MIRROR }}
       - if: failure() # a seed repeats the steps, but not their timing
-        run: sudo tar --create --gzip --ignore-failed-read --file=logs.tar.gz /var/tmp/keel-system-* jepsen/results
+        run: sudo tar --create --gzip --ignore-failed-read --file=logs.tar.gz /var/tmp/keel-system-* jepsen/results build/kernels/results
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

@@ -72,6 +72,8 @@ WITH_LIVE_MOUNTS: Final = ("lock-names",)
 WITH_RESTORES: Final = ("restores",)
 #: Workloads whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
+#: Workloads that need the administrator's certificate, or directories that the team does not have.
+AS_ROOT: Final = ("calls", "changes", "grpc", "snapshots", "junctions", "closed-files")
 #: Workloads whose volume has a trash. They mount the whole volume.
 WITH_TRASH: Final = ("times",)
 #: The numbers of mounts from which the seed chooses. The default is two. With four mounts, two share a node.

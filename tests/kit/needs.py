@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import functools
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from jepsen import disk, network
+from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.kernel.suid_probe import exec_checks_again
 from tests.kit.repository import ROOT
 
 #: If this variable is 1, an unmet need fails the test.
@@ -29,6 +33,14 @@ def _succeeds(script: str) -> bool:
 
 def _can_mount() -> bool:
     return _succeeds("unshare --mount --propagation private mount -t tmpfs probe /tmp")
+
+
+def _offers(*, minor: int = 0, flag: int = 0) -> bool:
+    """Return whether the kernel's FUSE_INIT has this version and flag."""
+    from keelfs.admin.doctor.probes import machine  # slow to import
+
+    offer = machine.fuse_offer(needed=True)
+    return offer.minor >= minor and offer.flags & flag == flag
 
 
 def _can_make_cgroups() -> bool:
@@ -51,6 +63,21 @@ _PROBES: Final = {
     ),
     "cgroups": ("cgroups (root, and a writable /sys/fs/cgroup)", _can_make_cgroups),
     "kernel-stacks": ("kernel stacks (CAP_SYS_ADMIN outside user namespaces)", lambda: _succeeds("cat /proc/self/stack")),
+    "system-calls": ("/proc/PID/syscall, which User-mode Linux lacks", Path("/proc/self/syscall").exists),
+    "suid": ("a kernel with the fix for CVE-2024-43882", exec_checks_again),
+    "fuse-7.34": ("FUSE 7.34, with which the kernel checks flags and ACLs", lambda: _offers(minor=34)),
+    "fuse-tmpfile": ("FUSE_TMPFILE", lambda: _offers(minor=37)),
+    "fuse-statx": ("FUSE_STATX", lambda: _offers(minor=39)),
+    "fuse-prune": ("FUSE_NOTIFY_PRUNE", lambda: _offers(minor=45)),
+    "fuse-expiry": ("FUSE_HAS_EXPIRE_ONLY", lambda: _offers(flag=InitFlag.HAS_EXPIRE_ONLY)),
+    "fuse-direct-mmap": ("FUSE_DIRECT_IO_ALLOW_MMAP", lambda: _offers(flag=InitFlag.DIRECT_IO_ALLOW_MMAP)),
+    "fuse-idmap": ("FUSE_ALLOW_IDMAP", lambda: _offers(flag=InitFlag.ALLOW_IDMAP)),
+    "readable-clone": (
+        "a clone and a Python that other users can read",
+        lambda: _succeeds(
+            shlex.join(["setpriv", "--reuid=65534", "--clear-groups", "env", sys.executable, "-Ic", "import keelfs"])
+        ),
+    ),
     "history": ("the history of the repository (a clone, not an archive)", (ROOT / ".git").exists),
     "other-users": ("to act for other users (root)", lambda: _succeeds("setpriv --reuid 65534 --clear-groups true")),
 }

@@ -31,12 +31,13 @@ from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
 from tests.kit.forks import Fork
+from tests.kit.needs import has
 from tests.kit.real import bursts, listings
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, TESTED_FLAGS, get_flags, set_flags
-from tests.kit.real.namespaces import HAS_ID_MAPS, contained, running_pod
+from tests.kit.real.namespaces import contained, running_pod
 from tests.kit.real.spills import spill
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, become, refusal_to
@@ -759,7 +760,7 @@ def fair_shares(place: Place) -> Check:
 
 def id_map(place: Place) -> Check:
     """In a container with an ID-mapped mount, root reads `file`, and a user has a file under its unmapped IDs."""
-    if not HAS_ID_MAPS:
+    if not has("fuse-idmap"):
         return no_further_check
     user, root = User(1001, 1002), place.stage.for_id_maps / place.name
     (place.here / "pod").mkdir()

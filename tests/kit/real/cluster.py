@@ -25,6 +25,7 @@ A server inside the test's own process is in tests/kit/servers/stream_peer.py (`
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fnmatch
 import json
@@ -37,6 +38,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from jepsen import pods
 from jepsen.founding import add_groups, found_cluster, make_certificates
 from jepsen.programs import Program, start_all
 from keelfs.admin.node import cluster_view, group_directory, local_plan, processes, state_comparison
@@ -50,9 +52,12 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
+from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.needs import require
-from tests.kit.real.zygote import zygote
+from tests.kit.real import mortal
+from tests.kit.real.pod_traits import CHOICE, Trait
+from tests.kit.real.zygote import INHERITED_PATCH, zygote
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 VOLUME: Final = "test"
@@ -103,7 +108,15 @@ class Process(Program):
         if self.prefix:
             return super()._launch(arguments, log, ready)
         with open(os.devnull, "rb") as devnull:
-            return zygote().start(arguments, self.env, self.network, (devnull.fileno(), log, log), ready, patch=self.patch)
+            return zygote().start(
+                arguments,
+                self.env,
+                self.network,
+                (devnull.fileno(), log, log),
+                ready,
+                patch=self.patch,
+                pid_namespace=self.pid_namespace,
+            )
 
     def stop(self) -> int:
         """Stop the process and return its exit code. Fails the test if it has to be killed."""
@@ -166,6 +179,7 @@ class Cluster:
         self.options = ("--session-ttl", "20s" if self.founded else "10s", "--delete-delay", "0s", *options)
         self.nodes = {node.name: self.process(node) for node in self.plan.nodes}
         self.mounts: dict[str, Process] = {}
+        self._claim = ""  # see `confine`
         self.client_network = ""  # the file of the network namespace of mounts and commands, if not the test's
         self.mount_prefix: tuple[str, ...] = ()  # applies to mounts started from now on; see jepsen/programs.py
         self.mount_patch = ""  # applies to mounts started from now on; see Process
@@ -187,7 +201,7 @@ class Cluster:
 
     @property
     def url(self) -> str:
-        return self.url_of(VOLUME)
+        return self.url_of(VOLUME) + self._claim
 
     def url_of(self, volume: str) -> str:
         return f"keel://{self.address}/{volume}"
@@ -207,6 +221,18 @@ class Cluster:
             with self.admin() as client:
                 add_groups(client, self.groups)
         self.keelfs("format", self.url, "--store", self.store, "--trash-days", 0, *format_options)
+
+    def confine(self) -> None:
+        """Make `url` a subdirectory of the volume, for which mounts that are like a pod's have a token."""
+
+        async def mkdir() -> None:
+            meta = await connect(self.url)
+            await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"claim", mode=0o755)))
+            await meta.close()
+
+        asyncio.run(mkdir())
+        self._claim = "/claim"
+        self.keelfs("token", "create", self.url, "--ttl=1d", "--out", self.home / "claim.token")
 
     def start_mounted(self, *mount_options: object) -> Path:
         """Start the servers, create the volume, and mount it at `mountpoint`."""
@@ -299,17 +325,48 @@ class Cluster:
         """The path at which `start_mounted` mounts the volume."""
         return self.home / "mnt"
 
-    def mount(self, name: str, *options: object, url: str = "") -> Path:
-        """Start a mount at home/NAME, and return its path. `url` selects another volume, or another route to this one."""
+    def mount(self, name: str, *options: object, url: str = "", traits: Trait | None = None) -> Path:
+        """Start a mount at home/NAME, and return its path.
+
+        `url` selects another volume, or another route to this one. By default, the seed chooses the `traits`.
+        """
         path = self.home / name
         path.mkdir(exist_ok=True)
         words = ["mount", url or self.url, path, "--cache-dir", f"{path}.cache", *options]
         process = Process(words, self.home / f"{name}.log", env=self.env)
         process.network = self.client_network
         process.prefix, process.patch = self.mount_prefix, self.mount_patch
+        self._give_traits(process, name, self._usual_traits(name, url, process.arguments) if traits is None else traits)
         process.start()
         self.mounts[name] = process
         return path
+
+    def _usual_traits(self, name: str, url: str, arguments: Sequence[str]) -> Trait:
+        """Return the traits that the seed gives a mount, without those that contradict its options."""
+        if self.mount_prefix and mortal.__file__ not in self.mount_prefix:
+            return Trait.NONE  # the test has made the mount's surroundings itself
+        traits, line = CHOICE.traits_of(name), " ".join(arguments[5:])
+        if url or not self._claim or "--token" in line or "--tls" in line:
+            traits &= ~Trait.TOKEN
+        if any(option in line for option in ("--passthrough", "--direct-reads", "idmap", "pyfuse3")):
+            traits &= ~Trait.OLD_INIT
+        if "idmap" in line:
+            traits &= ~Trait.UNSEEN
+        return traits
+
+    def _give_traits(self, process: Process, name: str, traits: Trait) -> None:
+        require("fuse")
+        CHOICE.counts["real mounts"] += 1
+        if Trait.UNSEEN in traits:
+            CHOICE.counts["in another PID namespace"] += 1
+            process.pid_namespace = pods.pid_namespace()
+        if Trait.TOKEN in traits:
+            CHOICE.counts["with a token"] += 1
+            process.arguments += ["--token-file", str(self.home / "claim.token")]
+        if Trait.OLD_INIT in traits:
+            CHOICE.counts["with an older INIT"] += 1
+            process.env.setdefault(pods.OFFER_VARIABLE, CHOICE.offer_for(name))
+            process.env[INHERITED_PATCH] = f"{process.env.get(INHERITED_PATCH, '')} {pods.__name__}"
 
     def unmount(self, name: str, exit_code: int = 0) -> None:
         """Unmount cleanly, and wait for the last upload."""

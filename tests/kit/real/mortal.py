@@ -5,7 +5,7 @@
 A step is any externally visible action: a request read, a record written or dropped, a reply, a frame to the servers.
 COUNTERS is a file with two numbers. Each step counts down the first that is not 0, and the worker dies when that reaches 0.
 
-Every worker dies at a lookup of POISON. With OLD_KERNEL in the environment, the mount does not ask for FUSE_NOTIFY_RESEND.
+Every worker dies at a lookup of POISON.
 The service refuses a batch with a file named REFUSED, but not its single changes.
 With HIDDEN in the environment, the mount cannot see programs' system calls, and every worker dies at a write of POISON.
 """
@@ -21,19 +21,16 @@ from typing import Any, Final
 
 POISON: Final = "poison"
 REFUSED: Final = "refused"
-OLD_KERNEL: Final = "KEEL_TEST_OLD_KERNEL"
 HIDDEN: Final = "KEEL_TEST_HIDDEN"
 
 
 def main() -> None:
     import keelfs.cli.main
-    import keelfs.fuseclient.mount
+    from jepsen import pods
     from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.namespace import Namespace
     from keelfs.client.session.sender import RequestSender
     from keelfs.fuseclient.kernel import callers, loop
-    from keelfs.fuseclient.kernel.negotiation import WANTED
-    from keelfs.fuseclient.kernel.protocol import InitFlag
     from keelfs.fuseclient.takeover.driver import RecordingDriver
     from keelfs.fuseclient.takeover.slots import Slots
     from keelfs.protocol.client_stream import ClientStream
@@ -62,8 +59,7 @@ def main() -> None:
         wrap(owner, name, after=step)
     wrap(RecordingDriver, "_receive", before=step)
     wrap(Namespace, "lookup", before=die_on_poison)
-    if os.environ.get(OLD_KERNEL):
-        vars(keelfs.fuseclient.mount)["WANTED"] = WANTED & ~InitFlag.HAS_RESEND
+    pods.patch()
     if os.environ.get(HIDDEN):
         vars(callers)["_syscall_of"] = lambda pid: ""
         wrap(FileIo, "write", before=lambda io, ino, fh, offset, data, *_: die_on_poison(io, ino, data, None))

@@ -11,14 +11,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.forks import Fork
 from tests.kit.needs import require
 from tests.kit.real.users import User, become, outcome
 
 NEW_USER: Final = 0x10000000
 _PR_SET_DUMPABLE: Final = 4
-HAS_ID_MAPS: Final = linux_version(os.uname().release) >= (6, 12)
 ROOT = User(0, 0)
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
 _AT_FDCWD, _AT_EMPTY_PATH, _CLONE, _FROM_FD, _IDMAP, _NEW_MOUNTS, _ALL_PRIVATE = -100, 0x1000, 1, 4, 0x100000, 0x20000, 0x44000

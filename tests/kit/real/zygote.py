@@ -143,6 +143,7 @@ class Zygote:
         streams: Sequence[int],
         *extra_fds: int,
         patch: str = "",
+        pid_namespace: str = "",
     ) -> Child:
         """Start `keelfs ARGUMENTS` in a new session.
 
@@ -150,11 +151,21 @@ class Zygote:
         - `streams` are standard input, output and error.
         - `extra_fds` are other descriptors, which the process gets under the same numbers.
         - `patch` is a module whose patch() the process calls first.
+        - `pid_namespace` is the path of a PID namespace, or "" for the current one.
         """
-        namespaces, requests = (network,) if network else (), self._socket.fileno()
+        namespaces, requests = tuple(filter(None, (network, pid_namespace))), self._socket.fileno()
         if REAL not in env:
             env, extra_fds = {**env, SOCKET: str(requests)}, (*extra_fds, requests)
-        reports = send(requests, namespaces, [*streams], [*extra_fds], arguments=[*arguments], env=dict(env), patch=patch)
+        reports = send(
+            requests,
+            namespaces,
+            [*streams],
+            [*extra_fds],
+            arguments=[*arguments],
+            env=dict(env),
+            patch=patch,
+            is_outside=bool(pid_namespace),
+        )
         return Child(arguments, reports)
 
     def run(
@@ -249,7 +260,8 @@ def supervise(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     pid = os.fork()
     if pid == 0:
         os.setsid()
-        os.write(reports, _NUMBER.pack(os.getpid()))  # the PID in its own namespace
+        # Report the PID in the namespace of the process that has asked.
+        os.write(reports, _NUMBER.pack(int(os.readlink("/proc/self")) if request.get("is_outside") else os.getpid()))
         os.close(reports)
         become(request, *fds)
         run_main()

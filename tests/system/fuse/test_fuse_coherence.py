@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.real.cluster import Cluster, Process
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import wait_for
 
 #: Far below the kernel's cache timeout, and far above what a loaded machine needs.
@@ -205,13 +206,13 @@ def test_a_read_that_waits_for_a_reconnect_sees_earlier_appends(cluster: Cluster
         assert reader.read(100) == b"old\n"
         with open(pair.a / "log", "ab") as writer:
             writer.write(b"new\n")
-        status = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}/wchan")
+        status = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}")
         cluster.freeze("n1")
         try:
             read = thread.submit(reader.read, 100)
             wait_channels = ("request", "folio")  # the read waits for the size or, if the kernel has that already, for the page
             wait_briefly_for(
-                lambda: any(channel in status.read_text() for channel in wait_channels) or read.done(),
+                lambda: any(channel in wait_channel(status) for channel in wait_channels) or read.done(),
                 "the read to wait for the mount",
             )
         finally:

@@ -14,12 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.real.cluster import Cluster
 
 pytestmark = pytest.mark.full
 
-needs_6_6 = pytest.mark.skipif(linux_version(os.uname().release) < (6, 6), reason="needs Linux 6.6")
+needs_direct_mmap = pytest.mark.needs("fuse-direct-mmap")
 #: io_setup, io_submit, io_getevents and io_destroy.
 AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}
 DATA = os.urandom(8192)
@@ -73,14 +72,14 @@ def test_an_asynchronous_direct_read_sees_what_another_mount_has_appended(here: 
         assert read_asynchronously(reader.fileno(), 4096, 0) == DATA[:2]
 
 
-@needs_6_6
+@needs_direct_mmap
 def test_the_direct_reads_option_is_refused_except_for_snapshot_mounts(cluster: Cluster, tmp_path: Path) -> None:
     refused = cluster.keelfs("mount", cluster.url, tmp_path, "--direct-reads", "8KiB", check=False)
     assert refused.returncode == 2
     assert "only on a mount of a snapshot" in refused.stderr
 
 
-@needs_6_6
+@needs_direct_mmap
 def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster, here: Path) -> None:
     (here / "large").write_bytes(DATA)
     (here / "small").write_bytes(DATA[1:])

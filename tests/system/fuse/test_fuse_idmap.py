@@ -24,10 +24,10 @@ from keelfs.fuseclient.kernel.protocol import Opcode
 from tests.kit.csi.node_scene import capability, staging
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted
-from tests.kit.real.namespaces import HAS_ID_MAPS, NEW_USER, ROOT, contained, in_new_namespaces, running_pod
+from tests.kit.real.namespaces import NEW_USER, ROOT, contained, in_new_namespaces, running_pod
 from tests.kit.real.users import ALICE, BOB, User, as_user, outcome
 
-pytestmark = pytest.mark.skipif(not HAS_ID_MAPS, reason="FUSE has ID maps since Linux 6.12")
+pytestmark = pytest.mark.needs("fuse-idmap")
 
 
 @pytest.fixture(scope="module")

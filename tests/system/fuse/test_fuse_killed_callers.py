@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.fuse import stuck_calls
 
@@ -42,8 +43,8 @@ class Caller:
         """Return whether the process has exited, or is blocked on a FUSE reply or on its standard input."""
         if self.process.poll() is not None:
             return True
-        wait_channel = Path(f"/proc/{self.process.pid}/wchan").read_text()
-        return wait_channel == "request_wait_answer" or "pipe_read" in wait_channel
+        channel = wait_channel(Path(f"/proc/{self.process.pid}"))
+        return "request_wait_answer" in channel or "pipe_read" in channel
 
     def context_switches(self) -> str:
         """Return the process's number of voluntary context switches, or "" if it has exited."""
@@ -233,9 +234,7 @@ def test_sigkill_ends_a_mount_whose_notifier_waits_for_the_page_of_a_blocked_wri
             try:
                 os.write(writer.stdin.fileno(), b"\n")
                 tasks = Path(f"/proc/{mount}/task")
-                wait_for(
-                    lambda: any("folio" in (task / "wchan").read_text() for task in tasks.iterdir()), "the notifier to wait"
-                )
+                wait_for(lambda: any("folio" in wait_channel(task) for task in tasks.iterdir()), "the notifier to wait")
                 os.kill(mount, signal.SIGKILL)
                 assert writer.wait(DEADLINE_S) == 1
                 # Unlike Path.glob, this does not fail if the process disappears meanwhile.

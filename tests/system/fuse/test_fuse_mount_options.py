@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.programs import ProgramError
+from tests.kit.needs import has
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import User, refusal_to
 from tests.kit.syscalls import copy_file_range
@@ -99,7 +101,11 @@ def test_set_uid_bits_take_effect_only_with_the_suid_option(cluster: Cluster, he
     here.chmod(0o755)
     program = copy_of_id(here)
     assert run_id(program) == "1000"  # nosuid is the default
-    assert run_id(elsewhere(mounted("-o", "suid"), program, cluster)) == "1234"
+    if has("suid"):
+        assert run_id(elsewhere(mounted("-o", "suid"), program, cluster)) == "1234"
+    else:
+        with pytest.raises(ProgramError, match="cannot mount with suid"):
+            mounted("-o", "suid")
     assert run_id(elsewhere(mounted("-o", "suid,nosuid"), program, cluster)) == "1000"
 
 

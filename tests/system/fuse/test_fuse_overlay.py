@@ -18,6 +18,7 @@ set -e
 echo more >> big; rm gone; mv d/f1 d/f2; rm d/f3; echo again > d/f3; ln d/f4 e/linked
 rm -r e/sub; mkdir e/sub; touch e/sub/new; chmod 600 d/f5; chown 5:6 d/f6; truncate -s 1 d/f7
 setfattr -n user.mine -v 2 d/f8; touch -d @0 d/f9; mkfifo pipe
+echo new > d/draft; mv d/draft d/f7; sleep 1.1  # the kernel then looks up the copied files again
 """
 
 

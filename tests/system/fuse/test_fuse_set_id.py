@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import pytest
 
 import keelfs
+from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import fallocate, name_file
 from tests.kit.real.users import BOB, as_user
@@ -46,6 +47,7 @@ def privileges_of(program: Path) -> Privileges:
 @pytest.fixture(scope="module")
 def pair(module_home: Path) -> Iterator[Cluster]:
     """Mounts 'a' and 'b' that honor set-id bits, whose kernel may keep attributes for a minute."""
+    require("suid")
     with Cluster(module_home) as cluster:
         cluster.start()
         for name in ("a", "b"):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from tests.kit.real.cluster import DURABILITY, Cluster, keelfs
 from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.team import Team
 from tests.kit.real.users import User, refusal_to
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import let_pass, wait_for
 
 pytestmark = pytest.mark.full
@@ -96,7 +96,7 @@ def test_submounts_survive_leases_deleted_snapshots_and_reconnects(
     cluster.unmount("pod")
 
 
-@pytest.mark.skipif([*map(int, re.findall(r"\d+", os.uname().release))] < [6, 18], reason="pruning needs Linux 6.18")
+@pytest.mark.needs("fuse-prune")
 def test_submounts_survive_the_pruning_of_inodes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
     top = cluster.mount("pruned") / here.name
@@ -141,7 +141,7 @@ def test_submounts_survive_a_change_whose_caller_is_killed(cluster: Cluster, her
         cluster.server.send_signal(signal.SIGSTOP)
         try:
             with subprocess.Popen(words, cwd=top) as caller:
-                wait_for(lambda: "request_wait" in Path(f"/proc/{caller.pid}/wchan").read_text(), "the waiting call")
+                wait_for(lambda: "request_wait" in wait_channel(Path(f"/proc/{caller.pid}")), "the waiting call")
                 let_pass(0.2, "the call may have been one that the mount answers itself")
                 caller.kill()
         finally:

@@ -10,6 +10,7 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Final
 
+from tests.kit.real.pod_traits import CHOICE, Trait
 from tests.kit.waiting import let_pass
 from tests.system.whole.plan import Kind, Round, Verb, has_bucket
 from tests.system.whole.step import Skip, Step
@@ -32,6 +33,7 @@ class Run:
     """
 
     def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
+        CHOICE.seed, CHOICE.allowed = str(seed), Trait.ALL
         self._world = World(
             home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), has_few_watches=seed % 5 >= 2, defect=defect
         )

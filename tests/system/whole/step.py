@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeVar
 
+from jepsen.pods import COLLEAGUE, TEAM
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User
 from tests.kit.waiting import wait_for
@@ -52,6 +53,7 @@ class Step:
         self.rng = Random(f"{seed} {number}")
         self.log = log
         self.is_disturbed = is_disturbed
+        self.users = [ROOT, COLLEAGUE, USER]
         self.call_for_real = partial(_call_below, self.top)  # a verb may replace this to bypass the mount
 
     # -- choices ---------------------------------------------------------------------------------------------------------------
@@ -109,7 +111,7 @@ class Step:
         """Call a function in the model and on the mount, as the same user, and require the same result or errno.
 
         Arguments that are a Place become paths. Returns whether the call has succeeded."""
-        user = self.pick([ROOT, ROOT, USER]) if user is None else user
+        user = self.pick(self.users) if user is None else user
         self.log(f"{act.__name__}({', '.join(map(_format_argument, arguments))}) as {user}")
 
         def outcome(call: Callable[..., object]) -> tuple[str, object]:
@@ -162,6 +164,8 @@ class Step:
 @contextlib.contextmanager
 def acting_as(user: int) -> Iterator[None]:
     """Perform this thread's file operations as `user`, without root's capabilities."""
+    groups = os.getgroups()
+    _set_thread_groups([TEAM] if user == COLLEAGUE else groups)
     _LIBC.setfsgid(user)
     _LIBC.setfsuid(user)
     try:
@@ -169,6 +173,13 @@ def acting_as(user: int) -> Iterator[None]:
     finally:
         _LIBC.setfsuid(os.geteuid())
         _LIBC.setfsgid(os.getegid())
+        _set_thread_groups(groups)
+
+
+def _set_thread_groups(groups: Sequence[int]) -> None:
+    """Call setgroups(2) directly, because the C library would apply it to all threads."""
+    number = {"x86_64": 116, "aarch64": 159}[os.uname().machine]
+    assert _LIBC.syscall(number, len(groups), (ctypes.c_uint * len(groups))(*groups)) == 0
 
 
 def with_paths(top: Path, arguments: Sequence[object]) -> list[object]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from jepsen import pods
 from jepsen.founding import start_and_join
 from keelfs.admin.node import cluster_view, groups, local_plan
 from keelfs.admin.node.cluster_view import ClusterView
@@ -114,6 +115,8 @@ class World:
             for place in (*VOLUMES.values(), *AREAS):
                 (top / place).mkdir(exist_ok=True)
                 (top / place).chmod(0o777)
+            for area in AREAS[::2]:
+                pods.share(top / area)
         self.cluster.mount(FAR, url=self.mirror.url)
 
     def _start_volumes(self) -> None:

@@ -49,7 +49,7 @@ _BLOCKERS: Final = {
 
 def observe(probes: Probes, scope: DoctorScope) -> None:
     probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
-    probes.observe(facts.Fuse, "", partial(_fuse, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
+    probes.observe(facts.Fuse, "", partial(fuse_offer, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
     probes.observe(facts.UserMounts, "", _user_mounts)
     probes.observe(facts.Python, "", _python)
     probes.observe(facts.MemoryFacts, "", _memory)
@@ -67,7 +67,7 @@ def observe(probes: Probes, scope: DoctorScope) -> None:
             credentials.observe_files(probes, Path(node.tls_ca), Path(node.tls_cert), Path(node.tls_key))
 
 
-def _fuse(*, needed: bool) -> facts.Fuse:
+def fuse_offer(*, needed: bool) -> facts.Fuse:
     """Mount an empty directory, and read the features that the kernel offers in FUSE_INIT.
 
     The kernel's version number would not reveal backported features.

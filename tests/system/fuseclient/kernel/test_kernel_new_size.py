@@ -23,6 +23,7 @@ import pytest
 
 from keelfs.fuseclient.kernel import file_ends, invalid_inodes, loop
 from keelfs.fuseclient.kernel.replies import inval_inode
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuseclient.kernel.live_mount import DEADLINE_S, LiveMount
 
@@ -260,11 +261,11 @@ def test_a_second_change_does_not_make_the_kernel_ignore_the_new_mode(mnt: LiveM
 def overtake_request(mnt: LiveMount, call: Callable[[], bool], invalidate: Callable[[], None]) -> bool:
     """Invalidate when the kernel has queued the request of `call`, but the driver has not read it."""
     with ThreadPoolExecutor(1) as thread:
-        wchan = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}/wchan")
+        task = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}")
 
         def while_driver_is_busy() -> Future[bool]:
             result = thread.submit(call)
-            wait_for(lambda: "request" in wchan.read_text(), "the request")
+            wait_for(lambda: "request" in wait_channel(task), "the request")
             invalidate()
             return result
 

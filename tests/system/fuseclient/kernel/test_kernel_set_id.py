@@ -14,6 +14,7 @@ import pytest
 
 from keelfs.fuseclient.kernel.mount import MountOptions
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
+from keelfs.fuseclient.kernel.suid_probe import exec_checks_again
 from tests.kit.waiting import wait_for
 from tests.system.fuseclient.kernel.live_mount import LiveMount
 
@@ -70,4 +71,5 @@ def test_a_program_whose_setuid_bit_is_cleared_during_exec_gets_no_privileges(
         status, _ = child.communicate(timeout=60)
     finally:
         os.close(folder)
-    assert effective_uid(status) == (PLAIN_USER if changed else 0)
+    # Where the race is open, the probe must say so, because `keelfs mount` then refuses the option.
+    assert effective_uid(status) == (PLAIN_USER if changed and exec_checks_again() else 0)

@@ -23,9 +23,11 @@ from typing import Final
 
 import pytest
 
+from jepsen import pods
 from jepsen.programs import ProgramError
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base import mount_table
+from keelfs.base.exit_codes import ExitCode
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import settings
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -168,10 +170,10 @@ def test_a_request_that_kills_every_worker_gets_eio_and_the_mount_survives(clust
         mount.wait_until_serving(TRIES_MAX)
 
 
-def test_a_takeover_on_an_old_kernel_fails_only_the_requests_in_flight(
+def test_a_takeover_on_an_old_kernel_serves_the_requests_in_flight_again(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(cluster.env, mortal.OLD_KERNEL, "1")
+    monkeypatch.setitem(cluster.env, pods.OFFER_VARIABLE, "5.15")
     mount = Mortal(cluster, "old")
     with (
         mounted(mount),
@@ -183,18 +185,37 @@ def test_a_takeover_on_an_old_kernel_fails_only_the_requests_in_flight(
         with (mount.path / "old").open() as file:
             waiting = threads.submit(fcntl.flock, file, fcntl.LOCK_EX)
             wait_for(mount.waits_for_lock, "the wait")
-            with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOMEM):  # EIO would detach submounts
-                (mount.path / mortal.POISON).stat()
+            mount.die_after(1, again=2)  # with the request only in the shared buffer, and again during the replay
+            (mount.path / "once").mkdir()
+            mount.wait_until_serving(2)
+            assert not waiting.done()
+            fcntl.flock(other, fcntl.LOCK_UN)
+            waiting.result()
+
+
+@pytest.mark.full
+def test_a_request_whose_record_is_lost_fails_instead_of_hanging(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(cluster.env, pods.OFFER_VARIABLE, "5.15")
+    mount = Mortal(cluster, "unrecorded")
+    mount.exit_code = ExitCode.PARTIAL
+    with mounted(mount), ThreadPoolExecutor() as threads, (cluster.mountpoint / mount.name).open("w") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        with (mount.path / mount.name).open() as file:
+            waiting = threads.submit(fcntl.flock, file, fcntl.LOCK_EX)
+            wait_for(mount.waits_for_lock, "the wait")
+            os.statvfs(mount.path)  # takes the shared buffer
+            with mount.pause():
+                (mount.state / "records").unlink()
             with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
                 waiting.result()
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("old_kernel", ["", "1"], ids=["blamed", "old-kernel"])
+@pytest.mark.parametrize("old_kernel", ["", "5.15"], ids=["blamed", "old-kernel"])
 def test_a_write_that_fails_in_a_takeover_does_not_truncate_remote_appends(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, old_kernel: str
 ) -> None:
-    monkeypatch.setitem(cluster.env, mortal.OLD_KERNEL, old_kernel)
+    monkeypatch.setitem(cluster.env, pods.OFFER_VARIABLE, old_kernel)
     monkeypatch.setitem(cluster.env, mortal.HIDDEN, "1")
     mount = Mortal(cluster, f"hidden{old_kernel}")
     (shared := cluster.mountpoint / mount.name).write_bytes(b"first")

@@ -19,6 +19,7 @@ import keelfs
 from keelfs.fuseclient.takeover.driver import TRIES_MAX
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, children, mounted, require_clean
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import wait_for
 
 
@@ -179,9 +180,9 @@ def append(path: Path) -> None:
 
 def waits_in(pid: int, *functions: str) -> bool:
     for thread in os.listdir(f"/proc/{pid}/task"):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/wchan") as file:
-            wait_channel = file.read()
-            if any(function in wait_channel for function in functions):
+        with contextlib.suppress(OSError):
+            channel = wait_channel(Path(f"/proc/{pid}/task/{thread}"))
+            if any(function in channel for function in functions):
                 return True
     return False
 

@@ -23,6 +23,8 @@ _SNAPSHOTS_MAX: Final = 5
 
 def _asks_mount(step: Step, target: object) -> bool:
     """Return whether a command goes through the mount, which it does in every second step unless `target` is a URL."""
+    if step.world.cluster.mounts[step.mount].pid_namespace:  # it cannot identify the user
+        return False
     return step.number % 2 == 0 and not str(target).startswith("keel://")
 
 

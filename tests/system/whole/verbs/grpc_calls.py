@@ -12,7 +12,7 @@ from keelfs.protos import meta_service_pb2 as api
 from tests.kit.real.grpc_os import GrpcOs
 from tests.system.whole.model import VOLUMES, Place, area_of, volume_of
 from tests.system.whole.plan import Kind, verb
-from tests.system.whole.step import Step, with_paths
+from tests.system.whole.step import ROOT, USER, Step, with_paths
 from tests.system.whole.verbs import files
 
 _CALLS_PER_STEP = 3
@@ -49,6 +49,7 @@ def _through_grpc(step: Step, *verbs: Callable[[Step], None]) -> None:
             return getattr(system, act.__name__)(*with_paths(step.top, arguments))
 
     step.call_for_real = call
+    step.users = [ROOT, ROOT, USER]
     for act in step.rng.sample(verbs, _CALLS_PER_STEP):
         act(step)
     for area in areas:
