@@ -95,14 +95,17 @@ class Guard:
     def sees(self, inode: Inode) -> bool:
         """Return whether the inode is visible to this session.
 
-        An open file stays visible after it is removed or leaves the grant. So does a file in the grant's own part of the trash:
-        the kernel can hold it without an open, for a bind mount or an O_PATH descriptor.
+        An open file stays visible after it is removed or leaves the grant. So does a file that went from the grant to the
+        trash during the session: the kernel can hold it without an open, for a bind mount or an O_PATH descriptor.
         """
         if inode.is_dir:
             return self.subtree.contains(inode)
         if self.may_be_open(self.session, inode.ino) or self.subtree.contains(inode):
             return True
-        trash = OwnTrash(self.txn, self.subtree)
+        session = reads.session(self.txn, self.session)
+        if session is None:
+            return False
+        trash = OwnTrash(self.txn, self.subtree, since=session.opened_index)
         is_own = trash.holds(inode)
         self.subtree.work += trash.steps
         return is_own

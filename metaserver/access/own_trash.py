@@ -32,10 +32,12 @@ _LEVELS_MAX: Final = DEPTH_MAX + 1
 class OwnTrash:
     """The trash entries that belong to a grant. An instance is valid only until the state changes.
 
-    A `subtree` of None stands for the whole volume. `steps` counts the directories that were read.
+    A `subtree` of None stands for the whole volume. `steps` counts the directories that were read. What was
+    removed before the log index `since` counts as outside.
     """
 
-    def __init__(self, txn: ReadTxn, subtree: Subtree | None) -> None:
+    def __init__(self, txn: ReadTxn, subtree: Subtree | None, since: int = 0) -> None:
+        self._since = since
         self._txn = txn
         self._subtree = subtree
         self._inside: dict[int, bool] = {}
@@ -49,10 +51,10 @@ class OwnTrash:
         return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
 
     def holds(self, file: Inode) -> bool:
-        """Whether a file is one of the grant's entries, or is one of its files in a tree that was removed whole."""
+        """Whether a file was removed from inside the grant, alone or with its tree, whoever owns it."""
         subtree = self._subtree
         assert subtree is not None
-        if file.volume != subtree.volume or not is_live(file.ino) or not subtree.owns(file):
+        if file.volume != subtree.volume or not is_live(file.ino):
             return False
         return self._was_inside(subtree, self._former_parent(file))
 
@@ -72,7 +74,9 @@ class OwnTrash:
         return inside
 
     def _former_parent(self, inode: Inode) -> int:
-        return trash.origin_of(self._label(inode), None)[0] if inode.flags & TRASHED else inode.parent
+        if not inode.flags & TRASHED:
+            return inode.parent
+        return trash.origin_of(self._label(inode), None)[0] if inode.version >= self._since else 0
 
     def _label(self, inode: Inode) -> bytes:
         removal = budgets.find(self._txn, inode.ino)

@@ -322,5 +322,6 @@ def is_certain_to_open(file: Permissions, flags: int, directory: Permissions | N
         return False
     possible = [{caller.gid, *pair} for pair in product(admitting, barring)]
     if directory is not None and caller.id_map is None:
-        possible = [groups for groups in possible if directory.allow(os.W_OK | os.X_OK, caller.uid, groups)]
-    return bool(possible) and all(file.allow(mask, caller.uid, groups) for groups in possible)
+        admitted = [groups for groups in possible if directory.allow(os.W_OK | os.X_OK, caller.uid, groups)]
+        possible = admitted or possible
+    return all(file.allow(mask, caller.uid, groups) for groups in possible)

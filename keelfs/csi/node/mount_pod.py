@@ -108,7 +108,7 @@ def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, st
             "affinity": {
                 "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [this_node]}}
             },
-            # The mount needs /proc to read its callers' groups, and to unblock callers that are being killed.
+            # The mount needs /proc to identify the users of commands, and to unblock callers that are being killed.
             "hostPID": True,
             "restartPolicy": "OnFailure",  # so that the kubelet restarts the mount even if the driver is down
             "priorityClassName": host.settings.priority_class_name,

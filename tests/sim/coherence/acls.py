@@ -110,7 +110,7 @@ def _require(law: str, reader: Mount, path: str, actual: str, expected: str) -> 
 async def _prepare(volume: AsyncVolume, directory: str) -> None:
     await volume.mkdir(directory)
     await volume.write_bytes(f"{directory}/file", b"secret")
-    for path in (directory, f"{directory}/file"):  # a mount caches the absence of an ACL only if there are other xattrs
+    for path in (directory, f"{directory}/file"):  # other attributes must not hide a new ACL
         await volume.setxattr(path, "user.other", b"")
 
 

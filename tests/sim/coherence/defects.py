@@ -10,7 +10,7 @@ from jepsen import defects
 from jepsen.defects import patch
 from keelfs.api import client
 from keelfs.client.cache.attr_cache import AttrCache
-from keelfs.client.cache.xattr_cache import AbsentXattrs
+from keelfs.client.cache.xattr_cache import XattrCache
 from keelfs.client.lease.journal import Journal
 from keelfs.client.session import meta_client
 from keelfs.core import codec
@@ -40,7 +40,14 @@ def keeps_permissions() -> None:
 
 def misses_new_acls() -> None:
     """A client never forgets that an inode had no ACL."""
-    patch(AbsentXattrs, drop=lambda *_: None)
+    is_absent, absent = XattrCache.is_absent, set()
+
+    def was_ever_absent(cache, attr, name):
+        if name.startswith(b"system.posix_acl") and is_absent(cache, attr, name):
+            absent.add((cache, attr.ino, name))
+        return (cache, attr.ino, name) in absent
+
+    patch(XattrCache, is_absent=was_ever_absent)
 
 
 def inherits_only_modes() -> None:

@@ -53,6 +53,7 @@ class Step:
         self.rng = Random(f"{seed} {number}")
         self.log = log
         self.is_disturbed = is_disturbed
+        self.areas: Sequence[Place] = AREAS  # those that `top` shows
         self.users = [ROOT, COLLEAGUE, USER]
         self.call_for_real = partial(_call_below, self.top)  # a verb may replace this to bypass the mount
 
@@ -64,25 +65,28 @@ class Step:
             raise Skip
         return self.rng.choice(choices)
 
+    def _areas(self, near: Place | None) -> list[Place]:
+        return [area for area in self.areas if near is None or volume_of(area) == volume_of(near)]
+
     def entry(self, near: Place | None = None) -> Place:
         """Pick an entry of any type. Here and in the methods below, `near` restricts the choice to the volume of that path."""
-        return self.pick(self.model.below(_areas(near)))
+        return self.pick(self.model.below(self._areas(near)))
 
     def file(self, near: Place | None = None) -> Place:
         """Pick a regular file, often one that a mount has open, because conflicts need two uses of the same file."""
-        files = self.model.below(_areas(near), is_file)
+        files = self.model.below(self._areas(near), is_file)
         in_use = [file.place for file in self.model.open_files if file.place in files]
         return self.pick(in_use if in_use and self.rng.random() < _OPEN_FILE_PROBABILITY else files)
 
     def directory(self) -> Place:
-        return self.pick(self.model.below(AREAS, is_directory))
+        return self.pick(self.model.below(self.areas, is_directory))
 
     def file_or_directory(self) -> Place:
-        return self.pick(self.model.below(AREAS, lambda entry: not entry.is_symlink()))
+        return self.pick(self.model.below(self.areas, lambda entry: not entry.is_symlink()))
 
     def parent(self, near: Place | None = None) -> Place:
         """Pick a directory that has room for more entries."""
-        area = self.pick([area for area in _areas(near) if len(self.model.below([area])) < _ENTRIES_MAX])
+        area = self.pick([area for area in self._areas(near) if len(self.model.below([area])) < _ENTRIES_MAX])
         return self.pick([area, *(place for place in self.model.below([area], is_directory) if len(place.parts) < _DEPTH_MAX)])
 
     def name(self, near: Place | None = None) -> Place:
@@ -190,10 +194,6 @@ def with_paths(top: Path, arguments: Sequence[object]) -> list[object]:
 def _call_below(top: Path, act: Callable[..., Any], arguments: Sequence[object], user: int) -> object:
     with acting_as(user):
         return act(*with_paths(top, arguments))
-
-
-def _areas(near: Place | None) -> list[Place]:
-    return [area for area in AREAS if near is None or volume_of(area) == volume_of(near)]
 
 
 def _format_argument(argument: object) -> str:

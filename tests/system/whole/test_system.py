@@ -20,7 +20,8 @@ from tests.system.whole.world import MOUNTS
 def test_each_fast_action_of_the_system_test_agrees_with_the_model(home: Path) -> None:
     left_out = AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
     run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
-    run.play(plan.each_once(verbs, 1, run.used))
+    until_expiry = itertools.takewhile(lambda _: not run.count("expired by"), in_order(*[policies.expire] * 10))
+    run.play(itertools.chain(plan.each_once(verbs, 1, run.used), until_expiry))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
     assert run.count("expired by")
 

@@ -117,6 +117,7 @@ class World:
                 (top / place).chmod(0o777)
             for area in AREAS[::2]:
                 pods.share(top / area)
+                (top / area).chmod(0o2777)
         self.cluster.mount(FAR, url=self.mirror.url)
 
     def _start_volumes(self) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.pod_traits import Trait
 from tests.kit.real.sites import await_copy, without
 from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, VOLUMES
@@ -55,6 +56,34 @@ def switch_over_and_back(step: Step) -> None:
     step.model.ages.record_event("a switchover", *VOLUMES)
     world.leaders()
     world.await_archive()
+
+
+@verb(Kind.ALONE, weight=3)
+def work_in_pod(step: Step) -> None:
+    """Work on a pod's mount, which has a token for one area. The other mounts span volumes, so none of them can have one."""
+    world, area = step.world, step.pick(AREAS)
+    name, token = f"pod/{area}", world.home / "pod.token"
+    step.command("token", "create", world.url(area), "--ttl=90d", "--out", token, is_logged=False)
+    (world.home / name).mkdir(parents=True, exist_ok=True)
+    world.close_files(step.model.open_files)
+    world.cluster.mount(name, "--token-file", token, url=world.url(area), traits=Trait.UNSEEN | Trait.OLD_INIT)
+    in_pod = Step(world, step.rng.getrandbits(32), step.number, "pod", step.log, step.is_disturbed)
+    in_pod.areas = [area]
+    acts = (
+        files.create,
+        files.append,
+        files.truncate,
+        files.mkdir,
+        files.rename,
+        files.link,
+        files.unlink,
+        files.chmod,
+        files.set_acl,
+    )
+    for act in step.rng.choices(acts, k=20):
+        with contextlib.suppress(Skip):
+            act(in_pod)
+    world.cluster.unmount(name)
 
 
 def _url_at(site: Cluster, step: Step, url: str) -> str:

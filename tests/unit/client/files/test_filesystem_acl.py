@@ -36,7 +36,7 @@ async def test_a_missing_acl_is_answered_from_the_cache(meta: LocalMeta) -> None
     for _ in range(3):
         for name in NAMES:
             assert await refusal(lambda name=name: fs.attributes.getxattr(ino, name, USER)) == errno.ENODATA
-    assert meta.counts["getxattr"] == len(NAMES)
+    assert meta.counts["getxattr"] == 0
     meta.foreign(setxattr=pb.SetXattr(ino=ino, name=ACCESS, value=ACL))
     assert await answer(fs.attributes.getxattr(ino, ACCESS, USER)) == ACL
 

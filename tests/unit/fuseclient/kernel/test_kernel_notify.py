@@ -18,7 +18,7 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.fuseclient.kernel import dentries, notify, routes
-from keelfs.fuseclient.kernel.dentries import Dentries
+from keelfs.fuseclient.kernel.dentries import BRIEF_WAIT_S, Dentries
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
@@ -265,7 +265,7 @@ async def test_an_acknowledgement_waits_for_the_ttl_if_the_kernel_cannot_expire_
     listener.notifier.expire_directory(9)
     assert not listener.notifier.names.busy
     await listener.notifier.cleared([])
-    assert waits == [CACHED_S]
+    assert waits == [BRIEF_WAIT_S if tracks_names else CACHED_S]
     listener.notifier.close()
     listener.ours.close()
 
