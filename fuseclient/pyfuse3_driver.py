@@ -54,7 +54,7 @@ from keelfs.client.files.permission import keeps_set_id, keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, MeterLane, MountTotals, RequestMeter
 from keelfs.core.inode.acl import ACCESS
-from keelfs.fuseclient.kernel.dentries import warn_of_limited_lifetime
+from keelfs.fuseclient.kernel.dentries import BRIEF_S, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
@@ -156,9 +156,9 @@ class Adapter(pyfuse3.Operations):
         self._truncations = Truncations()
         self.channel = _SessionChannel()
         self.notifications = KernelNotifier(self.channel, self.nodes, None)
-        self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
+        self._entry_ttl_s = min(operations.entry_ttl_s, BRIEF_S)
         if operations.entry_ttl_s > CACHED_S:
-            warn_of_limited_lifetime("with pyfuse3")
+            warn_of_limited_lifetime("with pyfuse3", BRIEF_S)
 
     def init(self) -> None:
         self.notifications.start(expires_names=False)

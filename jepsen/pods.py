@@ -24,7 +24,7 @@ T = TypeVar("T")
 COLLEAGUE: Final = 4002
 TEAM: Final = 5199
 #: By a release of Linux: the minor version of FUSE and the number of flags that it offers (include/uapi/linux/fuse.h).
-OFFERS: Final = {"5.10": (32, 28), "5.15": (34, 30), "6.8": (39, 37)}
+OFFERS: Final = {"5.15": (34, 30), "6.8": (39, 37)}
 OFFER_VARIABLE: Final = "KEEL_TEST_FUSE_OFFER"
 _CLONE_NEWPID: Final = 0x20000000
 

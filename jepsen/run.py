@@ -160,7 +160,7 @@ def hosts(plan: Plan) -> Hosts:
         nodes=nodes,
         clients=clients,
         pods=clients[plan.seed % 2 :: 2],
-        offer=[*pods.OFFERS][plan.seed % len(pods.OFFERS)],
+        offer=[*pods.OFFERS][plan.seed // 2 % len(pods.OFFERS)],
         consistency=consistency,
         preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",

@@ -33,7 +33,7 @@ passes them on unchanged. The remaining fields are specific to KeelFS.
     124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED):
                                an entry of the trash, so it still exists although its nlink is 0. Bit 29: a junction
 
-Two more fields follow if the inode has an ACL. Within one history of a volume, an ID never stands for two ACLs.
+Two more fields follow unless NO_XATTRS is set. Within one history of a volume, an ID never stands for two ACLs.
 
     128     u64   acl          the ID of the access ACL, or 0
     136     u64   default_acl  the ID of the default ACL, or 0

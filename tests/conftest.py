@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
+from jepsen import pods
 from tests import groups, random_tests, real_users, selection, skips, time_limits
 from tests.kit.needs import require
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
@@ -218,6 +219,8 @@ def here(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Path]:
     name = "".join(c if c.isalnum() else "-" for c in request.node.name)[:80]
     folder = cluster.mountpoint / name
     folder.mkdir()
+    if real_users.is_for_colleague(request.node):
+        pods.share(folder)
     yield folder
     subprocess.run(["rm", "-rf", str(folder)], check=True)
 

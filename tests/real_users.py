@@ -30,7 +30,7 @@ _totals: Final[Counter[str]] = Counter()
 def _allowed(item: pytest.Item) -> Trait:
     allowed = Trait.ALL
     for traits, _, patterns in EXCEPTIONS:
-        if any(fnmatch(item.nodeid, f"*{pattern}*") for pattern in patterns):
+        if any(fnmatch(item.nodeid, f"*{pattern}*") for pattern in patterns.split()):
             allowed &= ~traits
     return allowed
 
@@ -41,13 +41,17 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     CHOICE.allowed = _allowed(item) if item.nodeid.startswith(("tests/system", "tests/pairs")) else Trait.NONE
 
 
+def is_for_colleague(test: pytest.Function) -> bool:
+    """Return whether the colleague runs this test. The fixture `here` then shares its directory."""
+    if "here" not in test.fixturenames or _ROOTS_FIXTURES & {*inspect.signature(test.function).parameters}:
+        return False
+    return Trait.COLLEAGUE in CHOICE.traits_of("mnt") and has("readable-clone")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    here = pyfuncitem.funcargs.get("here")
-    is_chosen = here is not None and Trait.COLLEAGUE in CHOICE.traits_of("mnt")
-    if not is_chosen or _ROOTS_FIXTURES & {*inspect.signature(pyfuncitem.function).parameters} or not has("readable-clone"):
+    if not is_for_colleague(pyfuncitem):
         return (yield)
-    pods.share(here)
     CHOICE.counts["tests as the colleague"] += 1
     print("this test runs as the colleague")
     with _as_colleague():

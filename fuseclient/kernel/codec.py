@@ -312,6 +312,14 @@ class Statx(NamedTuple):
 _make: Final = tuple.__new__  # a NamedTuple's constructors are Python functions, and take twice as long
 
 
+def supplementary_groups(extensions: memoryview) -> tuple[int, ...]:
+    """Return the groups in a request's extensions. FUSE_EXT_GROUPS is the only one that we ask for, and has one group."""
+    if len(extensions) != p.EXT_GROUP.size:
+        return ()
+    _, kind, count, group = p.EXT_GROUP.unpack(extensions)
+    return (group,) if (kind, count) == (p.EXT_GROUPS, 1) else ()
+
+
 def body_end(length: int, extension_units: int) -> int:
     """Return the offset at which the body ends and the extensions begin. The driver negotiates no extensions."""
     end = length - extension_units * p.EXTENSION_UNIT_BYTES

@@ -59,7 +59,7 @@ _MISSING: Final[Dentry] = (0, 0.0, 0)
 _log = get_logger(__name__)
 
 
-def warn_of_limited_lifetime(circumstance: str, limit_s: float = CACHED_S) -> None:
+def warn_of_limited_lifetime(circumstance: str, limit_s: float) -> None:
     _log.warning(f"{circumstance}, the kernel caches names for at most {limit_s:g} s; a longer --entry-cache has no effect")
 
 

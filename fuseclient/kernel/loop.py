@@ -293,6 +293,8 @@ class KernelDriver:
         if self._identifies_callers:
             caller = identify(opcode, caller)
             uid = caller.uid
+        if units and opcode == Opcode.CREATE:
+            caller = caller._replace(proven_groups=codec.supplementary_groups(self._frame[codec.body_end(size, units) : size]))
         # The kernel has already created the cache entries that this request will fill. Record that now, and not only with the
         # reply. Otherwise an invalidation that arrives while the request waits would be omitted as redundant.
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:

@@ -38,6 +38,7 @@ WANTED: Final = (
     | InitFlag.HANDLE_KILLPRIV_V2  # the write itself clears set-id bits; no GETXATTR before every write
     | InitFlag.SETXATTR_EXT
     | InitFlag.INIT_EXT
+    | InitFlag.CREATE_SUPP_GROUP  # a create says if the directory's group is one of the caller's supplementary groups
     | InitFlag.HAS_EXPIRE_ONLY
     | InitFlag.DIRECT_IO_ALLOW_MMAP
     | InitFlag.HAS_RESEND  # after a takeover, the kernel can resend the unanswered requests to the new worker

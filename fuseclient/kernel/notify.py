@@ -152,7 +152,7 @@ class KernelNotifier:
     """Sends the notifications of one mount.
 
     `dentries` is None if the driver does not track the kernel's names. The driver must then give names a lifetime of at most
-    CACHED_S.
+    BRIEF_S.
     """
 
     def __init__(self, channel: NotifyChannel, nodes: NodeTable, dentries: Dentries | None) -> None:
@@ -191,8 +191,8 @@ class KernelNotifier:
     def start(self, *, expires_names: bool) -> None:
         """Start the threads, which first write the messages that are queued so far.
 
-        `expires_names` is whether the kernel can expire a name without dropping it. If it cannot, a driver that tracks
-        names must give them a lifetime of at most BRIEF_S.
+        `expires_names` is whether the kernel can expire a name without dropping it. If it cannot, the driver must give
+        names a lifetime of at most BRIEF_S.
         """
         self._flags = p.EXPIRE_ONLY if expires_names else 0
         if not expires_names:
@@ -412,7 +412,7 @@ class KernelNotifier:
 
     def _leave_to_expire(self) -> None:
         """Make `cleared` wait until all names that are now in the kernel's cache have timed out."""
-        self._expired_s = time.monotonic() + (CACHED_S if self._dentries is None else BRIEF_WAIT_S)
+        self._expired_s = time.monotonic() + BRIEF_WAIT_S
 
     def allow_caching(self, allowed: bool) -> None:
         self.may_cache = allowed
@@ -456,7 +456,7 @@ class KernelNotifier:
     async def _clear(self, names: list[asyncio.Future[None]], expired_s: float, pages: dict[int, asyncio.Future[None]]) -> None:
         """Wait until the pages are dropped, and the names are dropped or behind closed gates."""
         if names and self._dentries is None:  # this driver has no gates, and its names expire by themselves
-            await asyncio.wait(names, timeout=CACHED_S)
+            await asyncio.wait(names, timeout=BRIEF_WAIT_S)
         elif names:
             _, blocked = await asyncio.wait(names, timeout=CLOSE_AFTER_S)
             if blocked:

@@ -107,6 +107,7 @@ class InitFlag(enum.IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28
     SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
+    CREATE_SUPP_GROUP = 1 << 34
     HAS_EXPIRE_ONLY = 1 << 35
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     PASSTHROUGH = 1 << 37
@@ -205,6 +206,8 @@ STATX_OUT_HEAD: Final = struct.Struct("<QI20x")  # attr_valid and its nanosecond
 STATX: Final = struct.Struct("<IIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")
 INIT_OUT: Final = struct.Struct("<IIIIHHIIHHII24x")
 DIRENT: Final = struct.Struct("<QQII")  # ino off namelen type; then the name, padded to 8 bytes
+EXT_GROUPS: Final = 32
+EXT_GROUP: Final = struct.Struct("<IIII")  # fuse_ext_header, and fuse_supp_groups with one group
 ENTRY_OUT_BYTES: Final = 128
 DIRENT_ALIGN: Final = 8
 

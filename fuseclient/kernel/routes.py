@@ -28,6 +28,7 @@ from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
+    FATTR_MODE,
     FATTR_SIZE,
     OPEN_KILL_PRIV,
     AttrChanges,
@@ -398,7 +399,11 @@ def _change_attributes(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Ca
         mtime_ns=signed_ns(r.mtime, r.mtime_nsec),
         ctime_ns=signed_ns(r.ctime, r.ctime_nsec),
     )
-    return ctx.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, ctx.checked(ino, caller))
+    # Older kernels clear set-id bits before a write by a chmod, for which they check no owner.
+    may_precede_write = not ctx.checks_flags_and_acls and valid == FATTR_MODE and ino in ctx.set_id
+    if not may_precede_write or caller.uid == ctx.notifier.owners.of(ino)[0]:
+        caller = ctx.checked(ino, caller)
+    return ctx.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, caller)
 
 
 def _statx(ctx: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:

@@ -147,9 +147,9 @@ class FuseConnection:
         return True
 
     def recent_requests(self) -> range:
-        """Return the numbers of the requests before the last one that was read, as many as can be tried in a second."""
-        last = self._header.unique & ~_INTERRUPT_BIT
-        return range(last, 0, -2)[:_RECENT_MAX]
+        """Return the numbers of the requests around the last one that was read, as many as can be tried in a second."""
+        last = self._header.unique & ~_INTERRUPT_BIT  # an INTERRUPT may be for an old request
+        return range(max(last - _RECENT_MAX, 2), last + _RECENT_MAX, 2)
 
     def _read(self) -> bytes:
         os.set_blocking(self.fd, False)

@@ -22,6 +22,7 @@ from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import OnSignal, Reply, Route, RouteContext
+from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
@@ -172,6 +173,7 @@ class RecordingDriver(KernelDriver):
                 self._ctx.truncations.write_failed(ino, fh)
         for unique in lost:
             self._send_error(unique, errno.EIO)
+        self._records.notes.set(kinds.LOST_REQUESTS_NOTE, None)
 
     def _receive(self, size: int) -> float:
         opcode, unique, nodeid = _unpack_start(self._buffer)

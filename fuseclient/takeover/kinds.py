@@ -31,6 +31,7 @@ REQUEST: Final = 132  # a waiting request that the kernel cannot resend. Head: u
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"
+LOST_REQUESTS_NOTE: Final = b"lr"  # damaged records were replaced, and their requests are not failed yet. The value is 1
 #: The name prefixes of the notes about junctions. Each comment gives the rest of the name, and the value.
 SECTION_NOTE: Final = b"js"  # an attached volume's name; value: the number of its section, in decimal
 JUNCTION_NOTE: Final = b"jj"  # the inode; value: PARENT_VOLUME/ATTACHED_VOLUME/ATTRIBUTES; the second may be empty

@@ -242,7 +242,6 @@ class TakeoverRecords:
     def __init__(self, slots: Slots) -> None:
         """Load the records of all volumes. Raises DamagedRecords."""
         self.slots = slots
-        self.were_lost = False  # these records replace damaged ones
         self.attached: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
         sections: dict[int, list[SlotRecord]] = {}
@@ -261,6 +260,7 @@ class TakeoverRecords:
             for record in records:
                 if record.kind in loaders:
                     loaders[record.kind](record)
+            self.were_lost = bool(self.notes.take(kinds.LOST_REQUESTS_NOTE))
             self.tree = TreeNotes(self.notes)
             self.top = self._volume(main_section, "", [record for record in records if record.kind not in loaders])
             for name, value in self.notes.take(kinds.SECTION_NOTE).items():
@@ -328,6 +328,7 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         draft.unlink(missing_ok=True)
         records = _read(draft)
         records.were_lost = True
+        records.notes.set(kinds.LOST_REQUESTS_NOTE, b"1")
         records.top.changes.note_loss()
         records.tree.set_loss(ANY_VOLUME, is_due=True)
         draft.replace(path)

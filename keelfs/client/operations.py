@@ -80,6 +80,7 @@ class Caller(NamedTuple):
     #: For a change that takes an owner's rights: the owner and group against which the kernel has checked it, or UNKNOWN_OWNER.
     #: None if the kernel has not made the whole check.
     checked_owner: tuple[int, int] | None = None
+    proven_groups: tuple[int, ...] = ()  # for a create: those supplementary groups that the kernel has sent
 
 
 class Opened(NamedTuple):

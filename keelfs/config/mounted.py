@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.mount_table import mounted_at
 from keelfs.base.process_ids import announce, announced, proc_path
 from keelfs.base.user_namespace import outer_user
 from keelfs.config.runtime_dir import runtime_dir
@@ -119,6 +120,8 @@ class MountRecord:
         credentials = {name: str(path) for name, path in files.items() if path is not None}
         with contextlib.suppress(OSError):  # the record is only a hint
             record: dict[str, object] = {"url": url, "mountpoint": str(self._mountpoint)}
+            if (mount := mounted_at(str(self._mountpoint))) is not None:
+                record["device"] = mount.device
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
             # Record where the mount saves its cluster's addresses, because a command with another home directory could not find
@@ -137,6 +140,10 @@ class MountRecord:
         os.write(fd, text.encode())
         draft.replace(self._path)
         _own_records[self._path] = fd
+
+    def describes(self, device: str) -> bool:
+        """Return False if the record is that of another mount, as in another container with the same mountpoint."""
+        return bool(self._read().get("device", device) == device)
 
     def writes(self) -> bool:
         """Whether the mount was started read-write."""

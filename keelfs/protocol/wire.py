@@ -531,7 +531,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         xattr_flags,
         flags,
     )
-    return raw + ACL_IDS.pack(access_acl, default_acl) if access_acl or default_acl else raw
+    return raw + ACL_IDS.pack(access_acl, default_acl) if xattr_list else raw
 
 
 def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, result: ops.Result) -> None:

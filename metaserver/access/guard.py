@@ -95,7 +95,7 @@ class Guard:
     def sees(self, inode: Inode) -> bool:
         """Return whether the inode is visible to this session.
 
-        An open file stays visible after it is removed or leaves the grant. So does a file that went from the grant to the
+        An open file stays visible after it is removed or leaves the grant. So does a file of its users that went to the
         trash during the session: the kernel can hold it without an open, for a bind mount or an O_PATH descriptor.
         """
         if inode.is_dir:
@@ -103,12 +103,7 @@ class Guard:
         if self.may_be_open(self.session, inode.ino) or self.subtree.contains(inode):
             return True
         session = reads.session(self.txn, self.session)
-        if session is None:
-            return False
-        trash = OwnTrash(self.txn, self.subtree, since=session.opened_index)
-        is_own = trash.holds(inode)
-        self.subtree.work += trash.steps
-        return is_own
+        return session is not None and OwnTrash(self.txn, self.subtree).holds(inode, session.opened_index)
 
     def require(self, ino: int, *masks: int) -> Inode | None:
         """Return the inode if this session can see it and the grant's users have one of the permissions in `masks`.

@@ -27,17 +27,17 @@ from keelfs.protos import meta_pb2
 PAGE: Final = 500
 #: An entry that was more levels than this below the grant's directory counts as outside.
 _LEVELS_MAX: Final = DEPTH_MAX + 1
+#: The most removed directories above a file that `holds` follows. It runs for each watcher, and caches nothing.
+_REMOVED_LEVELS_MAX: Final = 32
 
 
 class OwnTrash:
     """The trash entries that belong to a grant. An instance is valid only until the state changes.
 
-    A `subtree` of None stands for the whole volume. `steps` counts the directories that were read. What was
-    removed before the log index `since` counts as outside.
+    A `subtree` of None stands for the whole volume. `steps` counts the directories that were read.
     """
 
-    def __init__(self, txn: ReadTxn, subtree: Subtree | None, since: int = 0) -> None:
-        self._since = since
+    def __init__(self, txn: ReadTxn, subtree: Subtree | None) -> None:
         self._txn = txn
         self._subtree = subtree
         self._inside: dict[int, bool] = {}
@@ -50,13 +50,24 @@ class OwnTrash:
             return bool(inode.flags & TRASHED)
         return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
 
-    def holds(self, file: Inode) -> bool:
-        """Whether a file was removed from inside the grant, alone or with its tree, whoever owns it."""
+    def holds(self, file: Inode, since: int) -> bool:
+        """Whether a file of the grant's users was removed from inside it, alone or with its tree, from log index `since` on."""
         subtree = self._subtree
         assert subtree is not None
-        if file.volume != subtree.volume or not is_live(file.ino):
+        if file.volume != subtree.volume or not is_live(file.ino) or not subtree.owns(file):
             return False
-        return self._was_inside(subtree, self._former_parent(file))
+        inode = file
+        for _ in range(_REMOVED_LEVELS_MAX):
+            if inode.flags & TRASHED and inode.version < since:
+                break
+            subtree.work += 1
+            parent = find(self._txn, self._former_parent(inode))
+            if parent is None or not subtree.permits(parent, EXEC):
+                break
+            if subtree.may_enter(parent.ino):
+                return True
+            inode = parent
+        return False
 
     def _was_inside(self, subtree: Subtree, ino: int) -> bool:
         visited: list[int] = []
@@ -74,9 +85,7 @@ class OwnTrash:
         return inside
 
     def _former_parent(self, inode: Inode) -> int:
-        if not inode.flags & TRASHED:
-            return inode.parent
-        return trash.origin_of(self._label(inode), None)[0] if inode.version >= self._since else 0
+        return trash.origin_of(self._label(inode), None)[0] if inode.flags & TRASHED else inode.parent
 
     def _label(self, inode: Inode) -> bytes:
         removal = budgets.find(self._txn, inode.ino)

@@ -86,6 +86,8 @@ def main() -> int:
         parser.error(f"the kernels are {', '.join(guest.SUITES)}")
     if os.geteuid():
         parser.error("the guests need root to read this machine's files; use sudo")
+    if any(guest.HOME.is_relative_to(path) for path in ("/tmp", "/var/tmp")):
+        parser.error("the guests have their own /tmp and /var/tmp, which hide this clone; move it elsewhere")
     for kernel in options.kernels:
         guest.prepare(kernel)
     parts = {"chosen": ["--full", *tests]} if tests else PARTS

@@ -69,6 +69,7 @@ _PROBES: Final = {
     "fuse-tmpfile": ("FUSE_TMPFILE", lambda: _offers(minor=37)),
     "fuse-statx": ("FUSE_STATX", lambda: _offers(minor=39)),
     "fuse-prune": ("FUSE_NOTIFY_PRUNE", lambda: _offers(minor=45)),
+    "fuse-groups": ("FUSE_CREATE_SUPP_GROUP", lambda: _offers(flag=InitFlag.CREATE_SUPP_GROUP)),
     "fuse-expiry": ("FUSE_HAS_EXPIRE_ONLY", lambda: _offers(flag=InitFlag.HAS_EXPIRE_ONLY)),
     "fuse-direct-mmap": ("FUSE_DIRECT_IO_ALLOW_MMAP", lambda: _offers(flag=InitFlag.DIRECT_IO_ALLOW_MMAP)),
     "fuse-idmap": ("FUSE_ALLOW_IDMAP", lambda: _offers(flag=InitFlag.ALLOW_IDMAP)),

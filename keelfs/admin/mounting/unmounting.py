@@ -73,12 +73,13 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     if mount is None or mount.fstype != FS_TYPE:
         raise ClientError(f"{mountpoint} is not a KeelFS mount", exit_code=ExitCode.USAGE)
     record = MountRecord(mountpoint)
-    is_dead = record.is_abandoned()
+    is_recorded = record.describes(mount.device)
+    is_dead = is_recorded and record.is_abandoned()
     with record.process() as process:
         unmount(mountpoint, lazy=lazy, dead=is_dead)
         if lazy or is_dead:
             return
-        if process is None:
+        if process is None or not is_recorded:
             if not remaining_mounts(mount.device):
                 say(
                     f"{mountpoint} is unmounted, but may still be storing data: its process belongs to another user, container "

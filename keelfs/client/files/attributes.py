@@ -191,9 +191,13 @@ class Attributes:
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
         if self._needs_recheck(caller) and _needs_owner(valid):
-            if valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
+            try:
                 return await self._as_owner(change, changes, caller, partial(self._change, request, caller, fh or 0))
+            except FsError as error:
+                if error.errno != errno.EPERM or valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
+                    raise
             change.valid = FATTR_KILL_SUIDGID
+            change.ClearField("checked")
         return await self._change(request, caller, fh or 0)
 
     def _needs_recheck(self, caller: Caller) -> bool:

@@ -23,6 +23,7 @@ from keelfs.client.attr import (
     acl_id_of,
     data_version_of,
     is_named,
+    local_acl_id,
     mode_of,
     nlink_of,
     parse,
@@ -44,7 +45,7 @@ from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
-from keelfs.core.inode import acl
+from keelfs.core.inode import acl, acl_store
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.objects.slices import ChunkMap
@@ -173,7 +174,9 @@ class MetadataCache:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
             raise
-        if self.attrs.fresh(0, tick):  # only the end of the stream overtakes this answer
+        # Cached attributes keep the IDs that they got under a lease.
+        self.xattrs.acls.put(local_acl_id(acl_store.digest(self.meta.attachment.volume_id, response.data)), response.data)
+        if response.attr and self.attrs.fresh(0, tick):  # only the end of the stream overtakes this answer
             self.xattrs.acls.put(acl_id_of(parse(response.attr), name), response.data)
         return response.data
 

@@ -41,7 +41,7 @@ CAP_LINUX_IMMUTABLE: Final = 9
 CAP_SYS_ADMIN: Final = 21
 CAP_MKNOD: Final = 27
 CAP_SETFCAP: Final = 31
-_GROUP_PAIRS_MAX: Final = 256  # that `is_certain_to_open` tries
+_GROUP_PAIRS_MAX: Final = 1024  # that `is_certain_to_open` tries
 _PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 
@@ -307,9 +307,9 @@ class Permissions(NamedTuple):
 def is_certain_to_open(file: Permissions, flags: int, directory: Permissions | None, caller: Caller) -> bool:
     """Return whether the kernel would allow this open to a caller whom it has allowed to create a file in `directory`.
 
-    A request has no supplementary groups. But in a team's directory, all groups that may create a file may also open it. If
-    any set of groups has the first right without the second, then so have two of them: one that the directory lets in, and one
-    that the file keeps out.
+    A request has at most one supplementary group. But in a team's directory, all groups that may create a file may also open
+    it. If any set of groups has the first right without the second, then so have two of them: one that the directory lets in,
+    and one that the file keeps out.
     """
     mask = access_mask_for(flags)
     if is_identified(caller):
@@ -317,10 +317,11 @@ def is_certain_to_open(file: Permissions, flags: int, directory: Permissions | N
             return True
         return _Process(caller).is_capable_over(CAP_DAC_OVERRIDE, file.uid, file.gid)
     admitting = {caller.gid} if directory is None else {caller.gid, *directory.groups()}
-    barring = {caller.gid, *file.groups()}
+    known = {caller.gid, *caller.proven_groups}
+    barring = {caller.gid, *(gid for gid in file.groups() if not file.allow(mask, caller.uid, {*known, gid}))}
     if len(admitting) * len(barring) > _GROUP_PAIRS_MAX:
         return False
-    possible = [{caller.gid, *pair} for pair in product(admitting, barring)]
+    possible = [{*known, *pair} for pair in product(admitting, barring)]
     if directory is not None and caller.id_map is None:
         admitted = [groups for groups in possible if directory.allow(os.W_OK | os.X_OK, caller.uid, groups)]
         possible = admitted or possible

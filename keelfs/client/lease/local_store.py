@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Final
 
+from keelfs.client.attr import local_acl_id
 from keelfs.core import codec, keys
 from keelfs.core.context import load_known
 from keelfs.core.model import Inode
@@ -32,14 +33,6 @@ _VARIABLE: Final = frozenset((keys.CHUNK[0], keys.XATTR[0], keys.ACL[0], keys.SY
 _GROUP: Final = 9  # the length of a key's prefix that holds the kind and the inode
 
 
-def _acl_number(key: bytes) -> bytes:
-    """Return the number for an ACL, which is taken from the digest in its key.
-
-    The mount caches ACLs by number. So a local number must be above those of the service, and mean the same after a takeover.
-    """
-    return codec.encode_counter(1 << 63 | int.from_bytes(key[-8:]))
-
-
 class LocalStore:
     """Implements txn.WriteTxn. `variable_bytes` is the total size of extents, extended attributes, link targets and names."""
 
@@ -57,7 +50,7 @@ class LocalStore:
         if value is not None:
             return value
         if key not in self._unencoded:
-            return _acl_number(key) if key[0] == keys.ACL_NUMBER[0] else _FIXED.get(key[0])
+            return codec.encode_counter(local_acl_id(key[1:])) if key[0] == keys.ACL_NUMBER[0] else _FIXED.get(key[0])
         value = self._values[key] = codec.encode_inode(self._unencoded.pop(key))
         return value
 

@@ -98,7 +98,13 @@ def test_an_acl_adds_no_request_for_each_file_to_ls(pods: Pods, metrics: str, la
     assert shell(READER, pods.b, "ls -ln").count("+") == FILES
 
 
-def test_an_acl_adds_no_request_for_each_file_to_an_epoch(cluster: Cluster, pods: Pods, metrics: str) -> None:
+def test_an_acl_from_a_returned_lease_adds_no_request_for_each_file(pods: Pods, metrics: str) -> None:
+    shell(AUTHOR, pods.b, f"mkdir d; cd d; setfacl -dm user:77:r .; seq {FILES} | xargs touch; sync .")
+    os.listdir(pods.a / "d")
+    assert requests_for(metrics, partial(shell, READER, pods.b / "d", f"getfacl -n $(seq {FILES})")) < FILES / 2
+
+
+def test_an_acl_adds_no_request_for_each_file_to_an_epoch(pods: Pods, metrics: str) -> None:
     shell(AUTHOR, pods.a, f"for n in $(seq {FILES}); do printf %9000d $n >$n; done; sync .")
     shell(READER, pods.b, "cat *")
     # A forced stat makes the kernel forget a file's ACL, as the second between two epochs does.
@@ -145,7 +151,20 @@ def test_members_of_a_supplementary_group_all_open_the_file_that_they_race_to_cr
     assert {*outcomes[0], *outcomes[1]} == {None}
 
 
-def test_a_lock_file_that_a_team_keeps_creating_and_removing_always_opens(pods: Pods) -> None:
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "true",
+        "for gid in $(seq 40); do setfacl -m g:$gid:rwx,d:g:$gid:rwx .; done",
+        pytest.param("chmod o+w .", marks=pytest.mark.needs("fuse-groups")),
+    ],
+    ids=["team", "many-teams", "open-to-all"],
+)
+def test_a_lock_file_that_a_team_keeps_creating_and_removing_always_opens(cluster: Cluster, pods: Pods, setup: str) -> None:
+    shell(User(0, 0), pods.a, setup)
+    if "o+w" in setup:  # the older kernel does not send the group
+        pods = pods._replace(a=cluster.mount("newer", traits=Trait.UNSEEN) / pods.a.name)
+
     def lock(top: Path, _: int) -> None:
         for _ in range(3):
             os.close(os.open(top / "lock", os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o666))

@@ -23,7 +23,6 @@ from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.protos.attr_layout import ATTR
-from keelfs.protos.lease_times import CACHED_S
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 
@@ -265,7 +264,7 @@ async def test_an_acknowledgement_waits_for_the_ttl_if_the_kernel_cannot_expire_
     listener.notifier.expire_directory(9)
     assert not listener.notifier.names.busy
     await listener.notifier.cleared([])
-    assert waits == [BRIEF_WAIT_S if tracks_names else CACHED_S]
+    assert waits == [BRIEF_WAIT_S]
     listener.notifier.close()
     listener.ours.close()
 
