@@ -14,6 +14,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "a command without credentials, an ID map or `rm --one-file-system` needs a mount that identifies the program",
         """test_user_commands test_fuse_idmap test_fuse_clone test_fuse_junctions
+        test_cli_jobs test_cli_scans test_recall test_kept_protection
         """,
     ),
     (
@@ -39,6 +40,11 @@ EXCEPTIONS: Final = (
         "the feature needs a newer kernel",
         """/passthrough/ test_submounts_survive_the_pruning
         """,
+    ),
+    (
+        Trait.TOKEN | Trait.COLLEAGUE,
+        "the tests of the other folders administer the volume, or use it without a mount",
+        "tests/system/[!f] tests/pairs",
     ),
     (
         Trait.TOKEN,
