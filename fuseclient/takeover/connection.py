@@ -32,7 +32,7 @@ REQUEST_FILE: Final = "request"
 WITHOUT_OPENS: Final = " without opens, snapshot "
 _INTERRUPT_BIT: Final = 1  # FUSE_INT_REQ_BIT; the numbers of requests are even
 _RECENT_MAX: Final = 1 << 18
-#: If the kernel cannot resend, the records need room for this many waiting WRITEs of 1 MiB (slots.SLABS_MAX).
+#: If the kernel cannot resend, the records need room for this many waiting WRITEs of 1 MiB (requests.COPIED_BYTES_MAX).
 _BACKGROUND_MAX: Final = 128
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 

@@ -155,7 +155,8 @@ class RecordingDriver(KernelDriver):
             # Ask the kernel, because a worker may have died between an answer and the removal of its record.
             if self._connection.is_unanswered(unique):
                 with contextlib.suppress(FsError):
-                    requests[unique] = self._records.top.writes.decrypt(copy.slot, copy.order, copy.head)
+                    if request := self._records.top.writes.decrypt(copy.slot, copy.order, copy.head):
+                        requests[unique] = request
         if last:
             requests[_unpack_start(last)[1]] = last
         self._replayed.update(requests)
@@ -164,7 +165,7 @@ class RecordingDriver(KernelDriver):
             self._receive_from(request, len(request))
 
     def _fail_lost_requests(self) -> None:
-        """Answer the requests that have no usable copy, because the records are damaged or from 0.4.0, or they would hang."""
+        """Answer the requests that have no usable copy in the records. Their callers would hang otherwise."""
         candidates = self._connection.recent_requests() if self._records.were_lost else [*self._recorded.open]
         lost = [unique for unique in candidates if unique not in self._replayed and self._connection.is_unanswered(unique)]
         # A failed write may be followed by a truncation that must be refused (kernel/truncations.py).

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import Section, SlotRecord
+from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord
 from keelfs.protos import meta_pb2 as pb
 
 #: The number of the kernel's request that is being handled. Tasks that the handler starts inherit the value.
@@ -22,6 +22,7 @@ CURRENT: Final = ContextVar("request", default=0)
 WRITTEN: Final = "write"  # the name of a write's outcome
 #: A request's *blame*, its score for having crashed workers (driver.py), is reset if its attempts are further apart than this.
 SERIES_S: Final = 30.0
+COPIED_BYTES_MAX: Final = 160 << 20  # beside writes.BYTES_MAX, this fits into slots.SLABS_MAX
 _TRIES: Final = ""  # the name under which `open` lists a request's TRIES record
 
 
@@ -38,19 +39,32 @@ class RecordedRequests:
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
         #: By request, oldest first: its copy, if the kernel cannot resend it. The head is only the wrapped key.
         self.copies: dict[int, SlotRecord] = {}
+        self._copied_bytes = 0
 
     def load_copy(self, record: SlotRecord) -> None:
         (unique,) = kinds.OUTCOME_HEAD.unpack_from(record.head)
         self.copies[unique] = record._replace(head=record.head[kinds.OUTCOME_HEAD.size :])
+        self._copied_bytes += self._slots.size(record.slot)
         self.expect(unique)
 
     def keep_copy(
         self, unique: int, request: memoryview, encrypt: Callable[[int, memoryview], tuple[bytes, bytes | memoryview]]
     ) -> None:
-        """Record a request as the kernel has sent it."""
-        order = self._slots.next_order()
-        wrapped_key, stored = encrypt(order, request)
-        slot = self._slots.put(kinds.REQUEST, order, kinds.OUTCOME_HEAD.pack(unique) + wrapped_key, stored)
+        """Record a request as the kernel has sent it.
+
+        Copies must not take the room of changes that programs believe to be done. Without room, only the request's number is
+        recorded, and a successor fails it.
+        """
+        order, head = self._slots.next_order(), kinds.OUTCOME_HEAD.pack(unique)
+        slot, wrapped_key = MISSING, b""
+        if self._copied_bytes + len(request) <= COPIED_BYTES_MAX:
+            wrapped_key, stored = encrypt(order, request)
+            slot = self._slots.put(kinds.REQUEST, order, head + wrapped_key, stored)
+            if slot == MISSING:
+                self._slots.drop(slot)
+        if slot == MISSING:
+            slot, wrapped_key = self._slots.put(kinds.REQUEST, order, head), b""
+        self._copied_bytes += self._slots.size(slot)
         self.copies[unique] = SlotRecord(slot, kinds.REQUEST, order, wrapped_key)
         self.open.setdefault(unique, {})
 
@@ -112,6 +126,7 @@ class RecordedRequests:
     def answered(self, unique: int) -> None:
         """Drop a request's records. Call this only after the reply, because until then the kernel could resend it."""
         if unique in self.copies:
+            self._copied_bytes -= self._slots.size(self.copies[unique].slot)
             self._slots.erase(self.copies.pop(unique).slot)  # it may have plain data of an attached, encrypted volume
         slots = self.open.pop(unique, None)
         if slots:

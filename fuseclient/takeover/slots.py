@@ -143,9 +143,12 @@ class Slots:
     def erase(self, slot: int) -> None:
         """Drop a record, and overwrite its contents."""
         self.drop(slot)
-        if slot != MISSING:
-            size = sum(_SLOT.unpack_from(self._map, slot + 1)[2:])
-            self._map[slot + _HEAD_AT : slot + _HEAD_AT + size] = bytes(size)
+        size = self.size(slot)
+        self._map[slot + _HEAD_AT : slot + _HEAD_AT + size] = bytes(size)
+
+    def size(self, slot: int) -> int:
+        """Return the bytes of a record's head and data."""
+        return 0 if slot == MISSING else int(sum(_SLOT.unpack_from(self._map, slot + 1)[2:]))
 
     def _mark_incomplete(self) -> int:
         if not self._missing:
@@ -197,7 +200,8 @@ class Section:
 
     def __init__(self, slots: Slots, number: int, records: Sequence[SlotRecord] = ()) -> None:
         self.number = number
-        self.put, self.drop, self.erase, self.data = slots.put, slots.drop, slots.erase, slots.data
+        self.put, self.drop, self.data = slots.put, slots.drop, slots.data
+        self.erase, self.size = slots.erase, slots.size
         last_order = records[-1].order if records else number << _ORDER_BITS
         self.next_order = itertools.count(last_order + 1).__next__
 

@@ -53,6 +53,7 @@ class Stage:
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self.directory = directory
         self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
+        self.cluster.seeing_mounts.add("one")  # for the commands of plain users
         self._junction = "inner" if attached else ""
         self._is_pod = is_pod
         if proxied:

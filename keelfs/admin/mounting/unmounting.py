@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import socket
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -76,21 +77,40 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     is_recorded = record.describes(mount.device)
     is_dead = is_recorded and record.is_abandoned()
     with record.process() as process:
-        unmount(mountpoint, lazy=lazy, dead=is_dead)
         if lazy or is_dead:
+            unmount(mountpoint, lazy=lazy, dead=is_dead)
             return
         if process is None or not is_recorded:
-            if not remaining_mounts(mount.device):
-                say(
-                    f"{mountpoint} is unmounted, but may still be storing data: its process belongs to another user, container "
-                    "or release, so this command cannot wait for it. Keep the machine running until that process has exited"
-                )
+            _unmount_unrecorded(mountpoint, mount.device)
             return
+        unmount(mountpoint)
         try:
             wait_until_stored(process, mountpoint, mount.device)
             require_clean_end(process, mountpoint)
         finally:
             _report_set_aside_files(mountpoint)
+
+
+def _unmount_unrecorded(mountpoint: Path, device: str) -> None:
+    """Unmount a bind mount, or a mount of another user, container or release, whose process cannot be awaited."""
+    is_last = len(_mountpoints(Path("/proc/self"), device)) == 1
+    is_safe = not is_last or _syncs(mountpoint)
+    unmount(mountpoint)
+    if not is_safe:
+        say(
+            f"{mountpoint} is unmounted, but its data may not be stored: it could not be synced, and its process belongs to "
+            "another user or container. Keep the machine running until that process has exited, and see its log"
+        )
+
+
+def _syncs(mountpoint: Path) -> bool:
+    """Store a mount's data by sync(1), which may hang in our place, and return whether that worked. Raises ClientError."""
+    sync = subprocess.Popen(["sync", mountpoint], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    try:
+        return sync.wait(STALLED_S) == 0
+    except subprocess.TimeoutExpired:
+        sync.kill()
+        raise ClientError(f"{mountpoint} is still storing data, so it stays mounted; try again, or use --lazy") from None
 
 
 def _report_set_aside_files(mountpoint: Path) -> None:

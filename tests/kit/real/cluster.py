@@ -179,6 +179,7 @@ class Cluster:
         self.options = ("--session-ttl", "20s" if self.founded else "10s", "--delete-delay", "0s", *options)
         self.nodes = {node.name: self.process(node) for node in self.plan.nodes}
         self.mounts: dict[str, Process] = {}
+        self.seeing_mounts: set[str] = set()  # those that must identify their programs, whatever the seed
         self._claim = ""  # see `confine`
         self.client_network = ""  # the file of the network namespace of mounts and commands, if not the test's
         self.mount_prefix: tuple[str, ...] = ()  # applies to mounts started from now on; see jepsen/programs.py
@@ -350,7 +351,7 @@ class Cluster:
             traits &= ~Trait.TOKEN
         if any(option in line for option in ("--passthrough", "--direct-reads", "idmap", "pyfuse3")):
             traits &= ~Trait.OLD_INIT
-        if "idmap" in line:
+        if "idmap" in line or name in self.seeing_mounts:
             traits &= ~Trait.UNSEEN
         return traits
 

@@ -91,8 +91,11 @@ def test_umount_in_a_container_does_not_abort_a_busy_mount_that_it_cannot_see(cl
 @pytest.mark.full
 def test_umount_does_not_ask_another_containers_mount_with_the_same_path(cluster: Cluster, home: Path) -> None:
     hiding = (*CONTAINER, "--mount", "sh", "-c", f'umount {home}/data; exec "$@"', "sh")
-    with mounted(cluster, home / "data", ()), running(hiding, "mount", cluster.url, home / "data", "--cache-size=0"):
-        assert "cannot wait for it" in keelfs("umount", home / "data").stderr
+    with mounted(cluster, home / "data", ()) as pid, running(hiding, "mount", cluster.url, home / "data", "--cache-size=0"):
+        os.kill(pid, signal.SIGSTOP)
+        umount = keelfs("umount", home / "data", check=False)
+        os.kill(pid, signal.SIGCONT)
+        assert (umount.returncode, "still storing data" in umount.stderr) == (ExitCode.FAILURE, True)
 
 
 @pytest.mark.full

@@ -13,6 +13,7 @@ from typing import Final
 
 import pytest
 
+from tests.kit.needs import require
 from tests.kit.real.held_mounts import Mortal
 from tests.kit.real.mortal import REFUSED
 
@@ -110,6 +111,7 @@ def truncate(here: Path, there: Path) -> Iterator[None]:
 
 
 def tmpfile(here: Path, there: Path) -> Iterator[None]:
+    require("fuse-tmpfile")
     yield
     fd = os.open(here, os.O_TMPFILE | os.O_RDWR)
     yield
