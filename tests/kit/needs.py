@@ -65,7 +65,7 @@ _PROBES: Final = {
     "kernel-stacks": ("kernel stacks (CAP_SYS_ADMIN outside user namespaces)", lambda: _succeeds("cat /proc/self/stack")),
     "system-calls": ("/proc/PID/syscall, which User-mode Linux lacks", Path("/proc/self/syscall").exists),
     "suid": ("a kernel with the fix for CVE-2024-43882", exec_checks_again),
-    "fuse-7.34": ("FUSE 7.34, with which the kernel checks flags and ACLs", lambda: _offers(minor=34)),
+    "fuse-7.34": ("FUSE 7.34", lambda: _offers(minor=34)),
     "fuse-tmpfile": ("FUSE_TMPFILE", lambda: _offers(minor=37)),
     "fuse-statx": ("FUSE_STATX", lambda: _offers(minor=39)),
     "fuse-prune": ("FUSE_NOTIFY_PRUNE", lambda: _offers(minor=45)),

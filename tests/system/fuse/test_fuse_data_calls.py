@@ -116,6 +116,7 @@ def test_fallocate_refuses_unsupported_modes_huge_offsets_and_read_only_files(he
 
 
 @pytest.mark.parametrize("size", [2**41, 2**50, 2**57])
+@pytest.mark.needs("fuse-7.34")  # for ZERO_RANGE
 def test_fallocate_works_up_to_the_maximum_file_size(here: Path, size: int) -> None:
     """Such an allocation fits, because the capacity that `df` shows is at least the maximum file size."""
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)
@@ -237,6 +238,7 @@ def test_a_file_can_grow_to_the_maximum_size_but_not_beyond(here: Path) -> None:
     os.close(fd)
 
 
+@pytest.mark.needs("fuse-tmpfile")
 def test_o_tmpfile_behaves_as_on_ext4(here: Path, home: Path) -> None:
     def run(folder: Path) -> object:
         fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o640)

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from tests.kit.needs import has
+
 
 @dataclass(frozen=True)
 class Situation:
@@ -130,6 +132,20 @@ DIFFERENCES: Final = (
         "fuse_write_flags (fs/fuse/file.c) does not pass the flag on, and fuse_open does not say when it has truncated",
         lambda now: now.has("RWF_NOAPPEND") and now.status_flags & os.O_APPEND and now.follows_unused_open,
         Remedy.OMISSION,
+    ),
+    Difference(
+        "an older kernel refuses O_TMPFILE",
+        "vfs_tmpfile (fs/namei.c): FUSE has no such operation before 7.37",
+        lambda now: now.has("O_TMPFILE") and not has("fuse-tmpfile"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
+    ),
+    Difference(
+        "an older kernel cannot zero a range",
+        "fuse_file_fallocate (fs/fuse/file.c) refuses this mode before 7.34",
+        lambda now: now.has("FALLOC_FL_ZERO_RANGE") and not has("fuse-7.34"),
+        Remedy.REFUSAL,
+        "ENOTSUP",
     ),
     # The library pyfuse3 forces the rest.
     Difference(

@@ -25,6 +25,7 @@ from keelfs.client.operations import OPEN_KILL_PRIV
 from keelfs.fuseclient.kernel.mount import read_ahead_kib
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
+from tests.kit.needs import has
 from tests.kit.real.kernel_caches import forget_inodes
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
@@ -179,9 +180,10 @@ def test_less_common_system_calls_reach_the_file_system(mnt: LiveMount) -> None:
     assert any(call[0] == "fsyncdir" for call in mnt.toy.calls)
     with pytest.raises(OSError, match="Inappropriate ioctl"):
         fcntl.ioctl(directory, 0x4B01, b"")
-    unnamed = os.open(mnt.path, os.O_TMPFILE | os.O_RDWR)
-    assert os.fstat(unnamed).st_nlink == 0
-    os.close(unnamed)
+    if has("fuse-tmpfile"):
+        unnamed = os.open(mnt.path, os.O_TMPFILE | os.O_RDWR)
+        assert os.fstat(unnamed).st_nlink == 0
+        os.close(unnamed)
     os.close(directory)
     for flags in (1, 2):
         rename = libc.renameat2(-100, os.fsencode(file), -100, os.fsencode(mnt.path / "copy"), flags)

@@ -18,10 +18,10 @@ def test_a_flood_of_waiting_writes_does_not_cost_the_other_records(tmp_path: Pat
     with contextlib.closing(records.slots):
         for unique in uniques:
             records.requests.keep_copy(unique, memoryview(bytes(1 << 20)), records.top.writes.encrypt)
-        records.top.opened(7, 1, 0)
+        records.top.opened(7, 256, 0)
     successor = open_records(tmp_path, continues=True)
     with contextlib.closing(successor.slots):
-        assert [*successor.handles] == [1]
+        assert [*successor.handles] == [256]
         assert [*successor.requests.copies] == [*uniques]
 
 
