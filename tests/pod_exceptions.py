@@ -21,6 +21,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "the mount must see that a program is killed, or where it waits",
         """test_fuse_killed_callers test_fuse_gates test_fuse_hanging_store test_dead_mount test_fuse_write_modes
+        whose_caller_is_killed
         """,
     ),
     (
@@ -33,6 +34,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "the test has a difference from 'Programs that the mount cannot see' in docs/reference/filesystem.md",
         """test_fuse_beside_local test_fuse_posix_ test_fuse_set_id test_fuse_privileges test_acls_through_the_pyfuse3
+        volume/test_warmup.py
         """,
     ),
     (

@@ -27,7 +27,10 @@ def overlay(lower: Path, upper: Path, merged: Path, options: str) -> Iterator[No
     for path in (merged, upper / "up", upper / "work"):
         path.mkdir(parents=True, exist_ok=True)
     layers = f"lowerdir={lower},upperdir={upper}/up,workdir={upper}/work{options}"
-    subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, merged], check=True)
+    mount = subprocess.run(["mount", "-t", "overlay", "overlay", "-o", layers, merged], check=False)
+    if mount.returncode and "userxattr" in options and upper.stat().st_dev == lower.stat().st_dev:
+        pytest.skip("needs an overlayfs with userxattr")
+    mount.check_returncode()
     try:
         yield
     finally:
