@@ -50,7 +50,7 @@ from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
-from keelfs.client.files.permission import keeps_set_id, keeps_setgid
+from keelfs.client.files.permission import is_setgid_program, keeps_set_id, keeps_setgid, mode_at_birth
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, MeterLane, MountTotals, RequestMeter
 from keelfs.core.inode.acl import ACCESS
@@ -245,14 +245,21 @@ class Adapter(pyfuse3.Operations):
             self._operations.forget(evicted)
 
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
+        mode = await self._mode_at_birth(parent_inode, mode, ctx)
         attr, file = await self._invoke("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
         await self._wait_for_page_drop(attr.ino)
         return self._handles.add_file(attr.ino, file, flags), self._entry(attr)
+
+    async def _mode_at_birth(self, parent_inode: int, mode: int, ctx: Any) -> int:
+        if not is_setgid_program(mode):
+            return mode
+        return mode_at_birth(mode, await self._invoke("getattr", self.nodes.ino(parent_inode), None), _caller(ctx))
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
         return self._entry(await self._invoke("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
 
     async def mknod(self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: Any) -> Any:
+        mode = await self._mode_at_birth(parent_inode, mode, ctx)
         return self._entry(await self._invoke("mknod", self.nodes.ino(parent_inode), name, mode, 0, rdev, _caller(ctx)))
 
     async def symlink(self, parent_inode: int, name: bytes, target: bytes, ctx: Any) -> Any:

@@ -21,7 +21,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "the mount must see that a program is killed, or where it waits",
         """test_fuse_killed_callers test_fuse_gates test_fuse_hanging_store test_dead_mount test_fuse_write_modes
-        whose_caller_is_killed
+        whose_caller_is_killed test_umount_during_a_store_outage
         """,
     ),
     (

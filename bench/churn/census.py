@@ -32,6 +32,7 @@ _LIMITED: Final = {
     "Hedging._durations_s": "_SAMPLES_MAX",
     "InvalidInodes": "NodeTable",
     "KernelNotifier.old_acls": "NodeTable",
+    "KernelOwners": "NodeTable",
     "LocalDir._known_dirs": "_KNOWN_DIRS_MAX",
     "LocalState._contents": "INODES_MAX",
     "NodeTable._counts": "the kernel's cache, which keeps what other mounts have removed",

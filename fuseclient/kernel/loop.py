@@ -619,6 +619,7 @@ class KernelDriver:
         self._ctx.caches_listings = agreed.drops_listings
         self._ctx.keeps_bypassed_pages = not agreed.has(InitFlag.DIRECT_IO_ALLOW_MMAP)  # both changed in Linux 6.6
         self._ctx.checks_flags_and_acls = agreed.minor >= 34  # both came shortly before that version
+        self._ctx.strips_setgid = agreed.minor >= 37  # likewise
         if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):
             self._ctx.limit_name_lifetime("without FUSE_HAS_EXPIRE_ONLY", BRIEF_S)
         if self._meter is not None:

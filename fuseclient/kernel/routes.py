@@ -25,7 +25,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.files.namespace import RENAME_EXCHANGE
-from keelfs.client.files.permission import keeps_set_id
+from keelfs.client.files.permission import is_setgid_program, keeps_set_id, mode_at_birth
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_MODE,
@@ -83,6 +83,7 @@ class RouteContext:
         self.keeps_bypassed_pages = False  # the kernel drops no pages for a write with FOPEN_DIRECT_IO; set by the driver
         # The kernel checks changes of inode flags, and says whether a new ACL clears set-group-ID; set by the driver.
         self.checks_flags_and_acls = False
+        self.strips_setgid = False  # the kernel decides whether a new file may be set-group-ID; set by the driver
         self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
@@ -259,7 +260,15 @@ def _clears_set_id(ctx: RouteContext, ino: int, caller: Caller) -> bool:
 
 def _create(ctx: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any:
     flags = r.flags | OPEN_KILL_PRIV if r.open_flags & p.OPEN_KILL_SUIDGID else r.flags
-    return ctx.operations.io.create(ino, r.name, r.mode, r.umask, flags, caller)
+    create = ctx.operations.io.create
+    if is_setgid_program(r.mode) and not ctx.strips_setgid:
+        return _with_mode_at_birth(ctx, ino, r.mode, caller, lambda mode: create(ino, r.name, mode, r.umask, flags, caller))
+    return create(ino, r.name, r.mode, r.umask, flags, caller)
+
+
+async def _with_mode_at_birth(ctx: RouteContext, ino: int, mode: int, caller: Caller, make: Callable[[int], Any]) -> Any:
+    directory = await result_of(ctx.operations.attributes.getattr(ino, None))
+    return await result_of(make(mode_at_birth(mode, directory, caller)))
 
 
 def _tmpfile(ctx: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any:
@@ -275,7 +284,10 @@ def _mkdir(ctx: RouteContext, ino: int, r: codec.Mkdir, caller: Caller) -> Any:
 
 
 def _mknod(ctx: RouteContext, ino: int, r: codec.Mknod, caller: Caller) -> Any:
-    return ctx.operations.names.mknod(ino, r.name, r.mode, r.umask, r.rdev, caller)
+    mknod = ctx.operations.names.mknod
+    if is_setgid_program(r.mode) and not ctx.strips_setgid:
+        return _with_mode_at_birth(ctx, ino, r.mode, caller, lambda mode: mknod(ino, r.name, mode, r.umask, r.rdev, caller))
+    return mknod(ino, r.name, r.mode, r.umask, r.rdev, caller)
 
 
 def _symlink(ctx: RouteContext, ino: int, r: codec.Symlink, caller: Caller) -> Any:

@@ -34,6 +34,7 @@ _INTERRUPT_BIT: Final = 1  # FUSE_INT_REQ_BIT; the numbers of requests are even
 _RECENT_MAX: Final = 1 << 18
 #: If the kernel cannot resend, the records need room for this many waiting WRITEs of 1 MiB (requests.COPIED_BYTES_MAX).
 _BACKGROUND_MAX: Final = 128
+_ZEROS: Final = memoryview(bytes(BUFFER_BYTES))
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
@@ -97,9 +98,8 @@ class FuseConnection:
                 self.first = self.buffer[: self._header.length]
                 return
         self.first = self._read()
-        # The buffer is a file and the volume may be encrypted, so do not leave the plaintext of a write in it.
-        if self.resends and self.first and self._header.opcode == Opcode.WRITE:
-            self.buffer[p.IN_HEADER.size : len(self.first)] = bytes(len(self.first) - p.IN_HEADER.size)
+        if self.resends and self._header.opcode == Opcode.WRITE:
+            self.erase_write(self._header.unique)
         if self.first and self._header.opcode == Opcode.INIT:
             (directory / CONNECTION_FILE).unlink(missing_ok=True)
             self.saved, self.first = None, b""
@@ -145,6 +145,13 @@ class FuseConnection:
         except OSError as error:
             return error.errno == errno.EINVAL
         return True
+
+    def erase_write(self, unique: int) -> None:
+        """Remove a WRITE that is answered or recorded from the buffer, which is a file. The volume may be encrypted."""
+        header = self._header
+        if header.unique == unique and header.length:
+            self.buffer[:4] = bytes(4)  # the length first, so that no successor serves what is left
+            self.buffer[p.IN_HEADER.size : header.length] = _ZEROS[p.IN_HEADER.size : header.length]
 
     def recent_requests(self) -> range:
         """Return the numbers of the requests around the last one that was read, as many as can be tried in a second."""

@@ -190,6 +190,8 @@ class RecordingDriver(KernelDriver):
         # The next request will overwrite this one in the shared buffer.
         if not self._resends and unique in self._pending and unique not in self._recorded.copies:
             self._recorded.keep_copy(unique, self._frame[:size], self._records.top.writes.encrypt)
+        if not self._resends and opcode == Opcode.WRITE:
+            self._connection.erase_write(unique)
         return now_s
 
     def _is_resent(self, unique: int) -> bool:

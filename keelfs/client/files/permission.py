@@ -223,6 +223,21 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
     return is_member or is_unseen_root(caller) or is_capable(caller, CAP_FSETID)
 
 
+def mode_at_birth(mode: int, directory: Attr, caller: Caller) -> int:
+    """Return the mode of a new set-group-ID program, which loses that bit if it inherits a group that its creator lacks.
+
+    This is for older kernels, which leave that rule to each file system (CVE-2018-13405).
+    """
+    inherits_group = directory.fields.mode & stat.S_ISGID
+    if not inherits_group or _Process(caller).in_group(directory.fields.gid, if_invisible=False):
+        return mode
+    return mode if is_unseen_root(caller) or is_capable(caller, CAP_FSETID) else mode & ~stat.S_ISGID
+
+
+def is_setgid_program(mode: int) -> bool:
+    return bool(mode & stat.S_ISGID and mode & stat.S_IXGRP)
+
+
 def is_lent_root(caller: Caller) -> bool:
     """Return whether the request has uid 0 although its process does not run as root, as with overlayfs."""
     return caller.uid == 0 and _Process(caller).is_borrowing()

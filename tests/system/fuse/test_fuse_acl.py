@@ -19,6 +19,7 @@ import pytest
 
 from tests.kit.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.pod_traits import Trait
 from tests.kit.real.users import BOB, USERS, as_user
 from tests.system.fuse.acl_cases import ACLS, CASES, Case, ask_as, rights, supports_acls
 from tests.system.fuse.shell import sh
@@ -91,7 +92,9 @@ def test_the_acl_table_has_at_least_200_uniquely_named_cases() -> None:
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_acls_behave_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
+def test_acls_behave_as_on_a_local_file_system(cluster: Cluster, here: Path, local: Path, group: str) -> None:
+    if group == "setgid":  # older kernels leave these rules to the mount, which must then see the program
+        here = cluster.mount("seeing", traits=Trait.OLD_INIT) / here.name
     compare(here, local, group)
 
 
