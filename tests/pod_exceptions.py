@@ -21,7 +21,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "the mount must see that a program is killed, or where it waits",
         """test_fuse_killed_callers test_fuse_gates test_fuse_hanging_store test_dead_mount test_fuse_write_modes
-        whose_caller_is_killed test_umount_during_a_store_outage
+        whose_caller_is_killed test_umount_during_a_store_outage test_unresumed
         """,
     ),
     (
@@ -36,6 +36,11 @@ EXCEPTIONS: Final = (
         """test_fuse_beside_local test_fuse_posix_ test_fuse_set_id test_fuse_privileges test_acls_through_the_pyfuse3
         volume/test_warmup.py
         """,
+    ),
+    (
+        Trait.UNSEEN,
+        "a failed direct write can truncate the file if the mount cannot inspect the program (docs/reference/limits.md)",
+        "test_fuse_direct_reads",
     ),
     (
         Trait.OLD_INIT,

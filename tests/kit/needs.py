@@ -72,6 +72,7 @@ _PROBES: Final = {
     "fuse-groups": ("FUSE_CREATE_SUPP_GROUP", lambda: _offers(flag=InitFlag.CREATE_SUPP_GROUP)),
     "fuse-expiry": ("FUSE_HAS_EXPIRE_ONLY", lambda: _offers(flag=InitFlag.HAS_EXPIRE_ONLY)),
     "fuse-direct-mmap": ("FUSE_DIRECT_IO_ALLOW_MMAP", lambda: _offers(flag=InitFlag.DIRECT_IO_ALLOW_MMAP)),
+    "fuse-passthrough": ("FUSE_PASSTHROUGH", lambda: _offers(flag=InitFlag.PASSTHROUGH)),
     "fuse-idmap": ("FUSE_ALLOW_IDMAP", lambda: _offers(flag=InitFlag.ALLOW_IDMAP)),
     "readable-clone": (
         "a clone and a Python that other users can read",

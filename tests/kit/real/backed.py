@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import os
-import tempfile
 from pathlib import Path
 from typing import Final
 
-import pytest
-
 from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.core.snapshots.namespace import split
-from keelfs.fuseclient.kernel import mount as kernel_mount
-from keelfs.fuseclient.kernel import protocol as p
 from tests.kit.needs import require
 from tests.kit.waiting import wait_for
 
@@ -22,14 +17,7 @@ SIZE: Final = 5 * MIB + 123
 
 def require_kernel() -> None:
     """Skip the test unless the kernel offers passthrough."""
-    require("fuse")
-    with tempfile.TemporaryDirectory() as folder:
-        mounted = kernel_mount.mount(Path(folder), kernel_mount.MountOptions(fsname="probe"))
-        init = os.read(mounted.fd, 2 << 20)
-        mounted.close()
-        mounted.unmount()
-    if not p.INIT_IN_EXT.unpack_from(init, p.IN_HEADER_BYTES + p.INIT_IN.size)[0] << 32 & p.InitFlag.PASSTHROUGH:
-        pytest.skip("needs Linux 6.9 with CONFIG_FUSE_PASSTHROUGH")
+    require("fuse", "fuse-passthrough")
 
 
 def read_bytes(mountpoint: Path) -> int:
