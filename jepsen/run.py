@@ -161,6 +161,8 @@ def hosts(plan: Plan) -> Hosts:
         clients=clients,
         pods=clients[plan.seed % 2 :: 2],
         offer=[*pods.OFFERS][plan.seed // 2 % len(pods.OFFERS)],
+        # With a few files, mounts keep changing between both ways of working.
+        bulk_files="8" if plan.seed % 3 == 2 and not plan.defect else "0",
         consistency=consistency,
         preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",

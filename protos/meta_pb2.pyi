@@ -2920,7 +2920,7 @@ class MkDir(_message.Message):
     ino: _builtins.int
     """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     claims: _builtins.bool
-    """Set by the leader for the log: the session may get a lease on the new directory."""
+    """Asks for a lease on the new directory. The leader clears it for the log if the session may get none."""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """The caller."""

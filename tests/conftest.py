@@ -82,8 +82,12 @@ def _own_environment() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _lasting_leases() -> Iterator[None]:
-    """Keep clients in this process from returning their leases as idle when a busy machine stalls."""
-    with mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600):
+    """Give clients in this process leases for any work, and let them keep those when a busy machine stalls."""
+    with (
+        mock.patch("keelfs.client.lease.bulk_work.BULK_FILES", 0),
+        mock.patch("keelfs.client.lease.demand.IN_A_ROW_S", 3600),
+        mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600),
+    ):
         yield
 
 

@@ -2,6 +2,7 @@
 
 - A request waits until other sessions have returned their leases on the directories that it uses (invariant L1).
 - If such a lease was revoked, a change also waits until the former leaseholder has written back (claims.py).
+- The rename of a directory waits until the leaseholders below it have written back (directory_renames.py).
 - A mount in a lease rotation first waits for its turn, which is called its *quantum* (rotations.py).
 - A change also waits for leaseholders if it may need their *headroom*: the quota that is kept free for their unsent changes,
   one fixed *window* for each leaseholder (headroom.py).
@@ -44,6 +45,7 @@ from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease import conflicts
+from keelfs.metaserver.lease.directory_renames import NOBODY, DirectoryRenames
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
@@ -111,6 +113,7 @@ class Admission:
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.removals: Final = PendingRemovals()
+        self._renames = DirectoryRenames(txn, table)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         # For each inode, the number of changes in progress that list it in `named`, `moving` and `charge.assigns`.
         self._named: Counter[int] = Counter()
@@ -171,8 +174,16 @@ class Admission:
             leaseholders = table.leaseholders_near(stream.volume, _tops(stream))
             recalls = [(leaseholder, REPORT) for leaseholder in leaseholders if leaseholder != stream.session]
             reported = True
+        writers = self._renames.writers(stream, request) if kind == "rename" else NOBODY
+        if not recalls and writers.leaseholders:
+            recalls = writers.recalls(table, reported=reported)
+            reported = True
         if recalls:
             table.wait(recalls, partial(again, reported))
+            return True
+        if writers.claimants:
+            self._note_blocked(stream, request, writers.claimants[0])
+            table.claims.wait(writers.claimants[0], stream, partial(again, False))
             return True
         # No lease conflicts, but the holder of a revoked lease may have unsent changes, such as the creation of a lock file
         # (invariant L10). So wait for that session. A change that opens a file must not wait here, because its client reports
@@ -185,8 +196,11 @@ class Admission:
     def refusal_by_claim(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
         """Return the error for a change that a claim blocks and that cannot wait at the leader, or None.
 
-        This applies to changes from a journal and to changes that open a file. The client resends them.
+        This applies to changes from a journal and to changes that open a file. The client resends them. It also applies to a
+        rename whose wait has failed.
         """
+        if kind == "rename" and (refusal := self._renames.refusal(stream.session, request.seq)) is not None:
+            return refusal
         if (request.at_ns or kind in _OPENING) and self._blocker(stream, request, kind):
             return FsError(errno.EAGAIN if request.at_ns else errno.EINPROGRESS, "another mount may have unsent changes here")
         return None
@@ -224,9 +238,12 @@ class Admission:
             for inode in self._inodes(kind, message):
                 directories += leasable_through(self._txn, inode)
         if blocker := claims.blocker(stream.volume, directories, session):
-            claims.note_blocking(blocker)
-            self._last_blocked[session] = max(self._last_blocked.get(session, 0), request.seq)
+            self._note_blocked(stream, request, blocker)
         return blocker
+
+    def _note_blocked(self, stream: Stream, request: meta_pb2.Request, blocker: int) -> None:
+        self._table.claims.note_blocking(blocker)
+        self._last_blocked[stream.session] = max(self._last_blocked.get(stream.session, 0), request.seq)
 
     def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
         """Whether the request must wait for the session's quantum in a rotation.
@@ -525,6 +542,7 @@ class Admission:
 
     def drop_session(self, session: int) -> None:
         self.growth.drop_session(session)
+        self._renames.drop_session(session)
         self._last_blocked.pop(session, None)
         for key in [key for key in self._changes if key[0] == session]:
             self.end(*key)

@@ -87,6 +87,11 @@ class Claims:
         """The directories on which a session has unsettled claims."""
         return self._claimants[session].directories if session in self._claimants else ()
 
+    def sessions_in(self, volume: int, tops: Collection[int]) -> set[int]:
+        """Return the sessions with unsettled claims in the trees at `tops`."""
+        sessions = self._sessions.get(volume, {})
+        return {session for ino in filter(Region(self._txn, tops).contains, sessions) for session in sessions[ino]}
+
     def any_in(self, volume: int) -> bool:
         return volume in self._sessions
 
@@ -117,9 +122,7 @@ class Claims:
         """Raise Blocked if a claim blocks an admin call that changes these directories or anything below `tree`."""
         blocker = self.blocker(volume, directories)
         if tree and not blocker:
-            sessions = self._sessions.get(volume, {})
-            claimed_in_tree = filter(Region(self._txn, (tree,)).contains, sessions)
-            blocker = next((min(sessions[ino]) for ino in claimed_in_tree), 0)
+            blocker = min(self.sessions_in(volume, (tree,)), default=0)
         if blocker:
             self.note_blocking(blocker)
             raise Blocked(blocker)

@@ -1,4 +1,4 @@
-"""Grants exclusive leases: with a new directory, or on request for an existing one.
+"""Grants exclusive leases: on request, with a new directory or for an existing one.
 
 A new directory can be leased at once, because no other mount has seen it. For an existing one, the leader first enters the
 lease in the table, then has the other mounts drop the directory from their caches, logs the claim, and only then sends the

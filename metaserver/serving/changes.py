@@ -173,7 +173,7 @@ class LoggedChanges:
         if is_late:
             request.late = True
             raw = request.SerializeToString()
-        if kind == "mkdir" and not request.at_ns:
+        if kind == "mkdir" and request.mkdir.claims and not request.at_ns:
             request.mkdir.claims = stream.leases and self.lessor.may_grant(stream.volume, session.id)
             raw = request.SerializeToString()
         try:

@@ -1,8 +1,9 @@
 """Decides when a mount asks for the lease on an existing directory.
 
-A mount asks after a few changes in a row. A directory is *contended* if other mounts change it or cause recalls of its lease.
-The mount then waits for a quiet time before it asks, and that time doubles with each recall. So mounts that take turns in a
-directory do not pass a lease back and forth. After a refusal, the mount asks again when it has made twice as many changes.
+A mount asks during bulk work (bulk_work.py), and after a few removals in a row. A directory is *contended* if other mounts
+change it or cause recalls of its lease. The mount then waits for a quiet time before it asks, and that time doubles with each
+recall. So mounts that take turns in a directory do not pass a lease back and forth. After a refusal, the mount asks again when
+it has made twice as many changes.
 
 A lease loads the directory's entries. Removals make use of these entries, so a series of removals justifies leasing a directory
 of any size. A mount that has emptied and removed a directory is probably removing a tree. In the next few directories, it
@@ -17,12 +18,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.client.lease import bulk_work
 from keelfs.core.declaration import Does
 from keelfs.core.operations import changes_that
 
 REMOVALS: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
 CHANGES_MIN: Final = 4
 CHANGES_MAX: Final = 1024
+#: Changes that are further apart than this are not in a row.
+IN_A_ROW_S: Final = 1.0
 QUIET_S: Final = 2.0
 QUIET_MAX_S: Final = 60.0
 #: Loading this many entries costs about as much as one change at the service. A large directory needs more changes first.
@@ -39,6 +43,7 @@ class _History:
     needed: int
     changes: int = 0
     removals: int = 0  # the number of consecutive removals
+    changed_s: float = -math.inf
     quiet_s: float = 0.0
     contended_until_s: float = -math.inf
 
@@ -47,27 +52,37 @@ class Demand:
     """Decides which directories are worth a lease. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
+        self.bulk: Final = bulk_work.BulkWork(clock)
         self._clock = clock
         self._histories: Recent[int, _History] = Recent(_HISTORIES_MAX)
         self._tree_directories = 0  # counts down from TREE_DIRECTORIES
+        self._tree_until_s = -math.inf
 
-    def count(self, ino: int, *, saves_lease: bool, is_removal: bool) -> int:
+    def count(self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool = False) -> int:
         """Count a change in a directory without a lease, and decide whether to request one.
 
         Return the largest number of entries that is worth loading, or 0 if no lease should be requested. `saves_lease` means
         that the change also involves a leased directory, which the mount would otherwise have to return.
         """
-        history = self._history(ino)
-        if self._clock() < history.contended_until_s:
+        history, now_s = self._history(ino), self._clock()
+        if now_s < history.contended_until_s:
             return 0
+        if now_s > history.changed_s + IN_A_ROW_S:
+            history.changes, history.removals, history.needed = 0, 0, CHANGES_MIN
+        history.changed_s = now_s
         history.changes += 1
         history.removals = history.removals + 1 if is_removal else 0
-        is_first = history.needed == CHANGES_MIN
-        if is_first and is_removal and self._tree_directories:
+        may_ask_early = history.needed == CHANGES_MIN
+        if not self.bulk.covers(ino):
+            history.changes = min(history.changes, history.removals)
+            # A job that removes its previous checkpoint must not claim the directory of all checkpoints.
+            may_ask_early &= history.removals > int(loses_subdirectory)
+        if may_ask_early and is_removal and self._tree_directories and now_s < self._tree_until_s:
             self._tree_directories -= 1
             entries_max = _ANY_SIZE
-        elif history.changes >= history.needed or (is_first and saves_lease):
-            entries_max = _ANY_SIZE if history.removals > history.needed else history.needed * ENTRIES_PER_CHANGE
+        elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):
+            changes = history.needed if is_removal else max(history.needed, bulk_work.BULK_FILES)
+            entries_max = _ANY_SIZE if history.removals > history.needed else changes * ENTRIES_PER_CHANGE
         else:
             return 0
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)
@@ -81,6 +96,7 @@ class Demand:
         if (history := self._histories.get(ino)) is not None and history.removals:
             self._histories.drop(ino)
             self._tree_directories = TREE_DIRECTORIES
+            self._tree_until_s = self._clock() + IN_A_ROW_S
 
     def has_changed(self, ino: int) -> bool:
         """Whether this is a directory that the mount has changed lately."""

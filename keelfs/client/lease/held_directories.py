@@ -38,9 +38,9 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
 
 _Answer = asyncio.Future[pb.Response]
-#: A lease is returned after one to two such periods without a change. Keeping it would be a risk: if the mount died, other
-#: mounts would have to wait for its session to expire.
-IDLE_S: Final = 5.0
+#: A lease is returned after one to two such periods without bulk work or removals. If the mount died with it, other mounts
+#: would have to wait for its session to expire.
+IDLE_S: Final = 1.0
 # The number of directories returned per frame, and roughly the number of inodes dropped per iteration of the event loop.
 _RETURN_STEP: Final = 1024
 _LISTED_TRASH_MAX: Final = 1024
@@ -60,6 +60,7 @@ class HeldDirectories:
         self.state = LocalState()
         self.journal = Journal(link, self._applied, self.return_all)
         self.demand = Demand(time.monotonic)
+        self.bulk = self.demand.bulk
         self.rotation = Rotation(link)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
@@ -87,17 +88,21 @@ class HeldDirectories:
 
     # --- acquiring ---
 
-    def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
+    def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool) -> None:
         """Count a change in a directory without a lease (see Demand.count), and request the lease if that is worthwhile.
 
         The directory is then in `acquiring` until the service has answered.
         """
         if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
             entries_max, is_partial = 0, True
+            is_worthwhile = is_removal or self.bulk.covers(ino)
         else:
-            entries_max = self.demand.count(ino, saves_lease=saves_lease, is_removal=is_removal)
+            entries_max = self.demand.count(
+                ino, saves_lease=saves_lease, is_removal=is_removal, loses_subdirectory=loses_subdirectory
+            )
             is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
-        if entries_max or ino == self.rotation.directory:
+            is_worthwhile = entries_max > 0
+        if is_worthwhile:
             self._touched[ino] = set()
             self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max, is_partial))
 
@@ -113,7 +118,7 @@ class HeldDirectories:
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             tick = self._unwatched.tick
             response = await self._link.sender.send(request, change=False)
-            self._take(response.lease, self._touched[ino], tick)
+            self._take(response.lease, self._touched[ino], tick, is_bulk=self.bulk.covers(ino))
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
@@ -190,10 +195,10 @@ class HeldDirectories:
         named = self._remote.pop(answer)
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
-            if response.parent_attr:
+            if response.parent_attr and (kind in REMOVALS or self.bulk.covers(named[0])):
                 self.rotation.count_remote_change(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
-                self._take(response.lease, set(), tick)
+                self._take(response.lease, set(), tick, is_bulk=self.bulk.covers(named[0]))
             elif kind in _MOVING:
                 # Without a lease on the parent, only the answer shows which inodes were moved or removed. If they are
                 # leased, their local records are stale now.
@@ -207,7 +212,7 @@ class HeldDirectories:
         for touched in self._touched.values():
             touched.update(named)
 
-    def _take(self, lease: pb.Lease, touched: set[int], tick: int) -> None:
+    def _take(self, lease: pb.Lease, touched: set[int], tick: int, *, is_bulk: bool) -> None:
         """Load a granted lease into the local state, or return it if it cannot be used.
 
         `touched` has the inodes that this mount may have changed at the service since it requested the lease. `tick` is the
@@ -232,6 +237,8 @@ class HeldDirectories:
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)
+        if not is_bulk:
+            self.state.for_removals.add(lease.ino)
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
             self.note_trash_listing(lease.ino)
@@ -334,8 +341,19 @@ class HeldDirectories:
         for start in range(0, len(directories), _RETURN_STEP):
             self._give_back(*directories[start : start + _RETURN_STEP])
 
+    def note_local_change(self, directory: int, *, is_removal: bool, made: int) -> None:
+        """Keep an idle directory for another period if a change of its names justifies that. `made` is a new subdirectory."""
+        state = self.state
+        if self.bulk.covers(directory):
+            state.idle.remove(directory)
+        elif is_removal:
+            state.idle.remove(directory)
+            state.for_removals.add(directory)
+        elif made:
+            state.idle.add(made)
+
     def _return_idle(self) -> None:
-        """Return the directories that have not changed for a period, and then begin the next period."""
+        """Return the directories that have been idle for a period, and then begin the next period."""
         state = self.state
         if state.idle and len(state.idle) == len(state.directories):
             self.return_all()  # much cheaper than dropping each inode

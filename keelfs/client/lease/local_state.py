@@ -23,7 +23,7 @@ from keelfs.client.lease.partial_directories import PartialDirectories
 from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
-from keelfs.core.inode import acl_store
+from keelfs.core.inode import acl_store, ancestors
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DIRECTORY_TYPE, LEASED_LEVELS, Inode, StateSettings
@@ -61,10 +61,6 @@ _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
 _STEPS: Final = {op: rules.step for op, rules in _APPLY.items() if isinstance(rules, RunOfOne)}
 
 
-def _without_ancestors(directory: int) -> list[int]:
-    return [directory]
-
-
 class _NoBudgets(Removals):
     def __init__(self) -> None: ...
 
@@ -84,15 +80,14 @@ class _Unlimited(UsageAccounting):
 
     removals = _NoBudgets()
 
-    def __init__(self, settings: StateSettings, above: Callable[[int], list[int]]) -> None:
+    def __init__(self, settings: StateSettings) -> None:
         self._settings = settings
-        self._above = above
 
     def settings(self, volume: int) -> StateSettings:
         return self._settings
 
     def above(self, directory: int) -> list[int]:
-        return self._above(directory)
+        return [directory]
 
     def cost_with_contents(self, inode: Inode) -> Cost:
         return _NOTHING
@@ -161,7 +156,8 @@ class LocalState:
         self.store = LocalStore()
         self.directories: OrderedDict[int, bytes] = OrderedDict()
         self.levels: dict[int, int] = {}
-        self.idle: set[int] = set()  # directories without a change since the last idle check
+        self.idle: set[int] = set()  # directories without bulk work or a removal since the last idle check
+        self.for_removals: set[int] = set()  # directories without bulk work, in which only removals may be local
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
         self.in_trash: set[int] = set()  # inodes whose lease allows only removals (Lease.in_trash)
@@ -173,7 +169,7 @@ class LocalState:
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
         self._volume = 0
-        self._accounting = _Unlimited(StateSettings(0, 0, 0), _without_ancestors)
+        self._accounting = _Unlimited(StateSettings(0, 0, 0))
         self._run = _LocalRun(self.store, self._context(0))
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
@@ -192,12 +188,13 @@ class LocalState:
         """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
         return self.store.get(keys.inline(number)) is not None
 
-    def above(self, ino: int) -> list[int]:
-        """Return a leased directory and its ancestors, stopping before the first ancestor that is not leased."""
-        chain = [ino]
-        while (ino := self.inode(ino).parent) in self.directories:
-            chain.append(ino)
-        return chain
+    def allows_only_removals(self, ino: int) -> bool:
+        """Return whether other changes of an inode in the local state must go to the service."""
+        if ino in self.in_trash or ino in self.for_removals:
+            return True
+        if not self.for_removals or ino in self.directories:
+            return False
+        return not self.for_removals.isdisjoint(ancestors.parents_of(self.store, self.inode(ino)))
 
     def lacks(self, kind: str, message: Any) -> bool:
         """Return whether a local change must first fetch a directory entry or quota headroom (HeldDirectories.fetch)."""
@@ -225,7 +222,7 @@ class LocalState:
         self._load_records(lease, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
-        self._accounting = _Unlimited(settings, _without_ancestors)
+        self._accounting = _Unlimited(settings)
         self._begin_run()  # the settings may have changed
         self.store.put(keys.FORMAT, codec.encode_counter(lease.format))
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
@@ -293,6 +290,7 @@ class LocalState:
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
             self.idle.discard(ino)
+            self.for_removals.discard(ino)
             self.subdirectories.discard(ino)
             if not self.directories:
                 self.owners = None
@@ -345,6 +343,7 @@ class LocalState:
         self.owners = None
         self.levels.clear()
         self.idle.clear()
+        self.for_removals.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
         self.in_trash.clear()
@@ -363,9 +362,7 @@ class LocalState:
         """
         self.version += 1
         ctx = self._context(now_ns)
-        if type(op) is entry.Rename and op.parent != op.parent2:
-            result = self._move(ctx, op)
-        elif (step := _STEPS.get(type(op))) is not None:
+        if (step := _STEPS.get(type(op))) is not None:
             self._run.ctx = ctx
             result = step(self._run, op)
             self._run.flush()
@@ -379,9 +376,6 @@ class LocalState:
             for piece in op.slices if type(op) is entry.CommitSlices else ():
                 if piece.data:
                     self._count_contents(piece.slice, piece.size)
-        if self.idle:
-            for inode in filter(None, (result.parent or result.inode, result.parent2)):
-                self.idle.discard(inode.ino if inode.is_dir else inode.parent)
         if result.parent is not None and result.inode is not None:
             ino, parent = result.inode.ino, result.parent.ino
             self.inodes.add(ino)
@@ -394,21 +388,6 @@ class LocalState:
 
     def _begin_run(self) -> None:
         self._run = _LocalRun(self.store, self._context(0))
-
-    def _move(self, ctx: Context, op: entry.Rename) -> Result:
-        """Apply a rename between two directories, in a separate run.
-
-        Before the core moves a directory, it checks the ancestors to rule out a cycle. The router allows such a move only if
-        both parents have the same topmost leased ancestor, so the leased ancestors suffice.
-        """
-        accounting = _Unlimited(self._accounting.settings(self._volume), self.above)
-        result = _APPLY[entry.Rename](self.store, ctx._replace(accounting=accounting), op)
-        for changed in filter(None, (result.parent, result.parent2, result.inode, result.other)):
-            self._run.close(changed.ino)
-        for moved in (result.inode, result.other):
-            if moved is not None and moved.ino in self.levels and moved.parent:
-                self.levels[moved.ino] = min(self.levels[moved.ino], self.levels[moved.parent] - 1)
-        return result
 
     def _count_contents(self, number: int, size: int) -> None:
         self._contents.append((number, size))

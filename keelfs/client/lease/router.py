@@ -44,6 +44,7 @@ _Answer = asyncio.Future[pb.Response]
 _NAME_FIELDS: Final = {kind: ("name", "name2")[: len(fields.parents)] for kind, fields in footprint.FIELDS.items()}
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = changes_with(Leased.OVERTAKES)
+_CREATING: Final = changes_that(Does.ADD_NAME) - changes_that(Does.REMOVE_NAME)
 _SUMMING_UP: Final = changes_that(Does.SUM_UP)
 
 _log = get_logger(__name__)
@@ -68,7 +69,7 @@ class Router:
         return self.state.version
 
     def covers(self, ino: int) -> bool:
-        return ino in self.leased and ino not in self.state.in_trash
+        return ino in self.leased and not self.state.allows_only_removals(ino)
 
     def pack_with(self, packer: Packer, buffer_bytes: int) -> None:
         """Store small files in the background. Their local copies take at most a quarter of the buffer."""
@@ -83,6 +84,9 @@ class Router:
 
     def released(self, ino: int) -> None:
         self.journal.batcher.released(ino)
+
+    def return_leases(self) -> None:
+        self.held.return_all()
 
     def write_back_bytes(self, ino: int) -> int:
         packer = self.journal.packer
@@ -209,14 +213,35 @@ class Router:
 
     # --- changes ---
 
-    def change(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
-        """Apply a change locally if leases cover it, and otherwise send it to the service.
-
-        A change that has to wait starts over here afterwards, because leases may have been granted or recalled meanwhile.
-        """
+    def change(self, request: pb.Request) -> _Answer:
+        """Apply a change locally if leases cover it, and otherwise send it to the service."""
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return self._pass_through(request, kind)
+        message, fields = getattr(request, kind), footprint.FIELDS[kind]
+        for field in fields.parents:
+            # In a rotation, programs wait for other mounts. It ends by itself when they pause.
+            if (directory := getattr(message, field)) != self.held.rotation.directory:
+                self.held.bulk.note_request(directory)
+        answer = self._route(request)
+        if answer.done():
+            self._note_answer(kind, message, answer)
+        else:
+            answer.add_done_callback(partial(self._note_answer, kind, message))
+        return answer
+
+    def _note_answer(self, kind: str, message: Any, answer: _Answer) -> None:
+        if answer.cancelled() or answer.exception() is not None or answer.result().existed:
+            return
+        ino = int.from_bytes(answer.result().attr[:8], "little")
+        if kind in _CREATING:
+            self.held.bulk.note_created(footprint.parents(kind, message)[0], ino, is_directory=kind == "mkdir")
+        else:
+            self.held.bulk.note_changed(ino)
+
+    def _route(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
+        """Decide who answers a change. After a wait it starts over here, because leases may have been granted or recalled."""
+        kind = request.WhichOneof("op") or ""
         if self.journal.packer is not None:
             self.journal.packer.note_user()
         message, state = getattr(request, kind), self.state
@@ -237,6 +262,7 @@ class Router:
         named = [request.commit_slices.ino]
         if named[0] not in self.state.inodes or self.journal.overload():
             return None
+        self.held.bulk.note_changed(named[0])
         cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
         try:
             return None if cost_bytes is None else self._apply(request, "commit_slices", cost_bytes, named)
@@ -248,7 +274,12 @@ class Router:
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
-            held.acquire_if_worthwhile(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
+            held.acquire_if_worthwhile(
+                ino,
+                saves_lease=not missing.issuperset(directories),
+                is_removal=kind in REMOVALS,
+                loses_subdirectory=kind == "rmdir" and ino == directories[0],
+            )
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
 
     async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
@@ -256,12 +287,12 @@ class Router:
         await asyncio.wait(waiting)
         # A new lease may show that the change needs a subdirectory as well. Without a new lease, do not ask again, or the
         # change could keep waiting for leases that are refused.
-        return await self.change(request, may_acquire=len(self.state.directories) > leases_before)
+        return await self._route(request, may_acquire=len(self.state.directories) > leases_before)
 
     async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
         await self.held.fetch(kind, getattr(request, kind), named)
         # In the trash, allow another lease request, because the loaded name may turn out to be a subdirectory.
-        return await self.change(request, may_acquire=named[0] in self.state.in_trash)
+        return await self._route(request, may_acquire=named[0] in self.state.in_trash)
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
         """Return the cost of a local change in bytes. All unanswered changes together may cost footprint.WINDOW_BYTES.
@@ -270,9 +301,13 @@ class Router:
         headroom must be fetched first.
         """
         state = self.state
-        if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
+        if kind in footprint.REMOTE:
             return None
-        if state.in_trash and kind not in REMOVALS and not state.in_trash.isdisjoint(named):
+        # Only the service can allocate the inode of a whiteout. And renaming a directory may publish it, so all changes below
+        # it must be written back first, on every mount (invariant L13).
+        if kind == "rename" and (subdirectories or message.flags & RENAME_WHITEOUT):
+            return None
+        if (state.in_trash or state.for_removals) and kind not in REMOVALS and any(map(state.allows_only_removals, named)):
             return None
         # Only the service knows whether a partial directory is empty.
         if subdirectories and not state.partial.unloaded.keys().isdisjoint(subdirectories):
@@ -297,30 +332,6 @@ class Router:
         state = self.state
         directories = (ino,) if ino in state.directories else ancestors.parents_of(state.store, state.inode(ino))
         return any(state.directories[directory] for directory in directories)
-
-    def _is_plain_rename(self, rename: pb.Rename, subdirectories: list[int]) -> bool:
-        """Return whether a rename can be decided locally.
-
-        Only the service can allocate the inode of a whiteout. It must also check the move of a directory if that crosses quota
-        limits, could form a cycle outside the leases, or could make a tree too deep.
-        """
-        if rename.flags & RENAME_WHITEOUT:
-            return False
-        if not subdirectories or rename.parent == rename.parent2:
-            return True
-        state = self.state
-        limit = state.directories.get(rename.parent)
-        if limit is None or limit != state.directories.get(rename.parent2):
-            return False
-        source, target = state.above(rename.parent), state.above(rename.parent2)
-        for moved in map(state.inode, subdirectories):
-            old_ancestors, new_ancestors = (source, target) if moved.parent == rename.parent else (target, source)
-            # The height of a tree with subdirectories (nlink > 2) is not known here, so moving it down could exceed the depth
-            # limit.
-            if len(new_ancestors) > len(old_ancestors) and (moved.nlink > 2 or state.levels[new_ancestors[0]] < 1):
-                return False
-        # Without a common leased ancestor, the local state cannot rule out a cycle.
-        return source[-1] == target[-1]
 
     def _change_locally(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """Apply a change locally, after waiting for the batch or an inode number if necessary.
@@ -354,7 +365,7 @@ class Router:
 
     async def _change_after(self, barrier: Awaitable[None], request: pb.Request) -> pb.Response:
         await barrier
-        return await self.change(request)
+        return await self._route(request)
 
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
         """Apply a change locally, add it to the journal, and return the answer that the leader will give. Raises FsError."""
@@ -388,6 +399,9 @@ class Router:
         parent = result.parent
         acl_bytes = parent.attribute_bytes if parent is not None and (parent.acl or parent.default_acl) else 0
         self.journal.add(LocalChange(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
+        if parent is not None and parent.ino in state.idle:
+            made = request.mkdir.ino if kind == "mkdir" else 0
+            self.held.note_local_change(parent.ino, is_removal=kind in REMOVALS, made=made)
         if named[0] == self.held.rotation.directory:
             self.held.rotation.changes += 1
         # Trim only after the change is in the journal. Otherwise its directory could be returned without waiting for it.
@@ -423,6 +437,8 @@ class Router:
             return self._refused(errno.EOPNOTSUPP, "no lease covers the file any more")  # the writer uploads the data itself
         # The local state will not see this change, so its copies of these inodes would become stale.
         self.held.hand_over(named)
+        if kind == "mkdir":
+            request.mkdir.claims = self.held.bulk.covers(request.mkdir.parent)
         answer = self._send(request, kind)
         self.held.follow(answer, kind, named)
         # The answer to a mkdir can grant a lease. It must be loaded even if the caller is cancelled, or its recall would go

@@ -78,6 +78,7 @@ class LeaseRouter(Protocol):
     def commit_here(self, request: pb.Request) -> pb.Response | None: ...
     def closing(self, ino: int) -> asyncio.Future[None] | None: ...
     def released(self, ino: int) -> None: ...
+    def return_leases(self) -> None: ...
     def write_back_bytes(self, ino: int) -> int: ...
 
     # listeners of the session
@@ -188,6 +189,8 @@ class MetaClient:
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""
+        if self.router is not None:
+            self.router.return_leases()  # a session that ends with leases counts as lost (invariant L13)
         await self.connector.close()
 
     async def __aenter__(self) -> None:
