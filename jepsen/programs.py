@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import signal
 import subprocess
@@ -86,16 +85,18 @@ class Program:
 
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> subprocess.Popen[bytes]:
         """Spawn the process in a new session. It writes its output to `log`, and inherits the descriptor `ready`."""
-        start = functools.partial(
-            subprocess.Popen[bytes],
-            [*self.prefix, sys.executable, *self._module, *arguments],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            pass_fds=[ready],
-            env=self.env,
-            start_new_session=True,
-        )
+
+        def start() -> subprocess.Popen[bytes]:
+            return subprocess.Popen(
+                [*self.prefix, sys.executable, *self._module, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=[ready],
+                env=self.env,
+                start_new_session=True,
+            )
+
         return in_pid_namespace(self.pid_namespace, start) if self.pid_namespace else start()
 
     def send_signal(self, number: signal.Signals) -> None:

@@ -286,7 +286,7 @@ def inode(**fields) -> Inode:
 @given(atime=I64, allocated=st.integers(0, 2**57), ino=U64, xattr_list=st.integers(0, 65536))
 def test_encoded_attributes_keep_their_values(atime, allocated, ino, xattr_list):
     raw = wire.encode_attr(inode(ino=ino, atime_ns=atime, allocated=allocated, size=12345, xattr_list=xattr_list))
-    fields = ATTR.unpack(raw)
+    fields = ATTR.unpack_from(raw)
     assert fields[0] == ino
     assert fields[1] == 12345
     assert fields[2] == -(-allocated // 4096) * 8

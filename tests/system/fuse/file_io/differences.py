@@ -11,7 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from tests.kit.needs import has
+#: This variable names those of the needs `fuse-tmpfile` and `fuse-7.34` that the kernel lacks. A worker cannot ask it.
+LACKS_VARIABLE: Final = "KEEL_TEST_KERNEL_LACKS"
+_LACKING: Final = os.environ.get(LACKS_VARIABLE, "").split()
 
 
 @dataclass(frozen=True)
@@ -136,14 +138,14 @@ DIFFERENCES: Final = (
     Difference(
         "an older kernel refuses O_TMPFILE",
         "vfs_tmpfile (fs/namei.c): FUSE has no such operation before 7.37",
-        lambda now: now.has("O_TMPFILE") and not has("fuse-tmpfile"),
+        lambda now: now.has("O_TMPFILE") and "fuse-tmpfile" in _LACKING,
         Remedy.REFUSAL,
         "ENOTSUP",
     ),
     Difference(
         "an older kernel cannot zero a range",
         "fuse_file_fallocate (fs/fuse/file.c) refuses this mode before 7.34",
-        lambda now: now.has("FALLOC_FL_ZERO_RANGE") and not has("fuse-7.34"),
+        lambda now: now.has("FALLOC_FL_ZERO_RANGE") and "fuse-7.34" in _LACKING,
         Remedy.REFUSAL,
         "ENOTSUP",
     ),

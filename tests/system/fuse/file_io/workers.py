@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.system.fuse.file_io.comparison import Mismatch, Pair
+from tests.system.fuse.file_io.differences import LACKS_VARIABLE
 
 _DEADLINE_S: Final = 60
 _ROOT: Final = Path(__file__).parents[4]
@@ -25,8 +26,11 @@ class Worker:
     """A process that calls functions for the test. Leaving the context ends it."""
 
     def __init__(self) -> None:
+        from tests.kit.needs import has  # a worker has no libraries
+
         command = [sys.executable, "-S", "-c", f"import {__name__} as workers; workers.serve()"]
-        self._process = subprocess.Popen(command, cwd=_ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        env = {**os.environ, LACKS_VARIABLE: " ".join(need for need in ("fuse-tmpfile", "fuse-7.34") if not has(need))}
+        self._process = subprocess.Popen(command, cwd=_ROOT, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def __enter__(self) -> Worker:
         return self
