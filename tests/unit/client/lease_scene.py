@@ -122,6 +122,15 @@ class Mount:
                 await self.unlink(f"{path}/scratch")
 
 
+def renames_directories_locally(mount: Mount) -> None:
+    """Make a mount put renames of directories into its journal, as one of 0.4.0 does."""
+    router = mount.meta.router
+    local_cost = router._local_cost
+    router._local_cost = lambda kind, message, named, subdirectories: local_cost(
+        kind, message, named, [] if kind == "rename" else subdirectories
+    )
+
+
 @dataclass
 class Scene:
     harness: Harness

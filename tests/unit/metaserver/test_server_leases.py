@@ -74,7 +74,7 @@ async def test_a_user_quota_recalls_leases_and_a_small_volume_limit_prevents_the
 async def test_a_nearly_full_disk_grants_no_leases(tmp_path: Path) -> None:
     async with scene(tmp_path) as site:
         writes = site.harness.server.leader_state.writes
-        request = pb.MkDir(parent=site.holder.root, name=b"d", mode=0o755)
+        request = pb.MkDir(parent=site.holder.root, name=b"d", mode=0o755, claims=True)
         writes.set_space_short("a test says so")
         assert (await site.holder.change(mkdir=request)).errno == errno.ENOSPC
         writes.set_space_short(None)

@@ -15,7 +15,7 @@ from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.table import EVERYTHING
 from tests.kit.client.kernel_calls import answer
 from tests.kit.waiting import until
-from tests.unit.client.lease_scene import scene
+from tests.unit.client.lease_scene import renames_directories_locally, scene
 
 
 async def test_a_create_that_waits_for_an_absent_leaseholder_does_not_block_other_files(tmp_path: Path) -> None:
@@ -52,6 +52,7 @@ async def test_a_late_rename_does_not_move_files_that_another_mount_has_written(
 ) -> None:
     monkeypatch.setattr(conflicts, "MOVED_ENTRIES_MAX", entries_max)
     async with scene(tmp_path, sets_aside=stays) as both:
+        renames_directories_locally(both.one)
         for path in ("d", "d/a", "d/a/b"):
             await both.one.mkdir(path)
         await both.one.write("d/a/b/f", b"old")
@@ -75,7 +76,7 @@ async def test_only_idle_leases_are_returned(tmp_path: Path, monkeypatch: pytest
             await both.one.write(f"{path}/f", b"old")
         leased_directories._idle_check.reset(0)
         await until(lambda: leased_directories.state.idle)
-        await both.one.write("busy/f", b"new")
+        await both.one.write("busy/g", b"new")
         leased_directories._idle_check.reset(0)
         await until(lambda: len(leases) == 1 and leased_directories.state.idle)
         assert await both.one.holds("busy")

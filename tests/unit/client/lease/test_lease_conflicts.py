@@ -34,7 +34,7 @@ from tests.kit.client.kernel_calls import answer, close, write
 from tests.kit.client.local_mount import USER
 from tests.kit.logs import capture_logs
 from tests.kit.waiting import until
-from tests.unit.client.lease_scene import Mount, Scene, scene
+from tests.unit.client.lease_scene import Mount, Scene, renames_directories_locally, scene
 
 OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))
 
@@ -345,6 +345,7 @@ async def test_data_written_after_a_refused_access_restriction_stays_private(
     both: Scene, operation: str, restricted: str
 ) -> None:
     leaseholder, other_mount = both.one, both.two
+    renames_directories_locally(leaseholder)
     for path in ("d/sub", "d/private"):
         await leaseholder.mkdir(path)
     await leaseholder.write("d/sub/f", OLD)
@@ -397,6 +398,7 @@ async def test_changes_that_rely_on_a_refused_chmod_are_not_applied(
 ) -> None:
     """Other users must never be able to read the secret, which either starts in a private directory or is written later."""
     leaseholder, other_mount, secret = both.one, both.two, "d/p/private/in/s"
+    renames_directories_locally(leaseholder)
     for path in ("d/p", "d/p/private", "d/p/private/in", "d/p/public", "d/private"):
         await leaseholder.mkdir(path)
     for path, data in ((secret, MINE), ("d/private/s", MINE), ("d/p/public/s", OLD)):

@@ -1,0 +1,148 @@
+"""Which patterns of work earn a lease, with the product's own numbers."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from keelfs.client.lease import bulk_work, demand
+from keelfs.client.lease.demand import Demand
+
+TOP = 1
+
+
+@pytest.fixture(autouse=True)
+def _the_products_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk_work, "BULK_FILES", 128)
+    monkeypatch.setattr(demand, "IN_A_ROW_S", 1.0)
+
+
+class Mount:
+    """Programs on one mount, in simulated time. `bulk` has the directories in which a create was bulk work."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self.demand = Demand(lambda: self.now_s)
+        self.bulk: set[int] = set()
+        self._numbers = itertools.count(TOP + 1)
+
+    def create(self, directory: int, *, is_directory: bool = False, answer_s: float = 0.002, upload_s: float = 0.02) -> int:
+        work, ino = self.demand.bulk, next(self._numbers)
+        work.note_request(directory)
+        if work.covers(directory):
+            self.bulk.add(directory)
+        self.now_s += answer_s
+        work.note_created(directory, ino, is_directory=is_directory)
+        if not is_directory:
+            self.now_s += upload_s
+            work.note_changed(ino)
+        return ino
+
+    def mkdir(self, directory: int) -> int:
+        return self.create(directory, is_directory=True)
+
+    def fill(self, directory: int, files: int) -> int:
+        for _ in range(files):
+            self.create(directory)
+        return directory
+
+    def remove(self, directory: int, *, is_rmdir: bool = False) -> bool:
+        """Return whether the removal asks for a lease."""
+        self.now_s += 0.002
+        return bool(self.demand.count(directory, saves_lease=is_rmdir, is_removal=True, loses_subdirectory=is_rmdir))
+
+
+@pytest.fixture
+def mount() -> Mount:
+    return Mount()
+
+
+def test_bulk_work_begins_after_128_files(mount: Mount) -> None:
+    mount.fill(TOP, 128)
+    assert not mount.bulk
+    mount.fill(TOP, 1)
+    assert mount.bulk == {TOP}
+
+
+@pytest.mark.parametrize(("answer_s", "upload_s"), [(3.0, 0.02), (0.05, 0.8)])
+def test_slow_servers_and_stores_are_no_pause(mount: Mount, answer_s: float, upload_s: float) -> None:
+    for _ in range(129):
+        mount.create(TOP, answer_s=answer_s, upload_s=upload_s)
+    assert mount.bulk == {TOP}
+
+
+def test_a_job_that_saves_a_few_files_at_each_step_never_does_bulk_work(mount: Mount) -> None:
+    for _ in range(200):
+        step = mount.mkdir(TOP)
+        for _ in range(8):
+            mount.fill(mount.mkdir(step), 3)
+        mount.now_s += 0.25
+    assert not mount.bulk
+
+
+def test_appends_to_a_log_do_not_bridge_pauses(mount: Mount) -> None:
+    log = mount.create(TOP)
+    for _ in range(300):
+        for _ in range(5):
+            mount.now_s += 0.1
+            mount.demand.bulk.note_changed(log)
+        mount.create(TOP)
+    assert not mount.bulk
+
+
+def test_an_archive_with_small_directories_is_bulk_work(mount: Mount) -> None:
+    package = mount.mkdir(TOP)
+    directories = [mount.fill(mount.mkdir(package), 9) for _ in range(30)]
+    assert mount.bulk == {package, *directories[12:]}
+
+
+def test_directories_that_were_made_ahead_as_by_rsync_are_part_of_the_bulk_work(mount: Mount) -> None:
+    copy = mount.mkdir(TOP)
+    directories = [mount.mkdir(copy) for _ in range(50)]
+    for directory in directories:
+        mount.fill(directory, 13)
+    assert mount.bulk == {*directories[6:]}
+
+
+def test_bulk_work_in_the_next_directory_does_not_count(mount: Mount) -> None:
+    run = mount.mkdir(TOP)
+    checkpoints, data = mount.mkdir(run), mount.mkdir(run)
+    for step in range(200):
+        mount.fill(data, 40)
+        mount.fill(mount.mkdir(checkpoints), 3)
+        mount.fill(mount.mkdir(run) if step % 2 else run, 1)
+    assert mount.bulk == {data}
+
+
+def test_an_older_directory_in_the_tree_is_not_part_of_the_bulk_work(mount: Mount) -> None:
+    checkpoints = mount.mkdir(TOP)
+    mount.now_s += 2
+    mount.fill(TOP, 200)
+    mount.fill(checkpoints, 3)
+    assert mount.bulk == {TOP}
+
+
+@pytest.mark.parametrize(("pause_s", "resumes"), [(0.5, True), (2, False)])
+def test_after_a_hiccup_bulk_work_regains_its_whole_tree(mount: Mount, pause_s: float, resumes: bool) -> None:
+    subdirectory = mount.mkdir(mount.fill(TOP, 200))
+    mount.now_s += pause_s
+    for _ in range(128):
+        mount.create(subdirectory, upload_s=0)
+    mount.bulk.clear()
+    mount.mkdir(TOP)
+    assert bool(mount.bulk) == resumes
+
+
+def test_only_removals_in_a_row_earn_a_lease(mount: Mount) -> None:
+    for _ in range(20):
+        assert not mount.remove(TOP)
+        mount.now_s += 2
+    assert [mount.remove(TOP) for _ in range(4)] == [False, False, False, True]
+
+
+def test_removing_the_previous_checkpoint_does_not_claim_the_directory_of_all_checkpoints(mount: Mount) -> None:
+    assert any(mount.remove(2) for _ in range(10))
+    mount.demand.removed(2)
+    assert not mount.remove(TOP, is_rmdir=True)
+    assert not any(mount.demand.count(TOP, saves_lease=True, is_removal=False) for _ in range(10))

@@ -1,0 +1,143 @@
+"""A job's files are at the servers when it has closed them, or has renamed their directory (invariant L13)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.lease import bulk_work
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Mount, Scene, scene
+
+BULK_FILES = 12
+PACKED = bytes(9000)
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setattr(bulk_work, "BULK_FILES", BULK_FILES)
+    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES // 4)
+    monkeypatch.setattr(bulk_work, "PAUSE_S", 3600)
+    async with scene(tmp_path, sets_aside=True) as running:
+        for path in ("ckpt", "ckpt/tmp", "ckpt/tmp/ranks", "ckpt/tmp/ranks/1"):
+            await running.two.mkdir(path)
+        yield running
+
+
+async def unpack(mount: Mount, directory: str) -> None:
+    for number in range(2 * BULK_FILES):
+        await mount.write(f"{directory}/{number}", PACKED)
+    assert await mount.holds(directory)
+    await mount.sync()
+
+
+def leases(both: Scene) -> int:
+    return len(both.harness.server.leader_state.leases)
+
+
+async def test_a_job_that_logs_and_saves_a_few_files_gets_no_lease(both: Scene) -> None:
+    await both.one.mkdir("run")
+    for name in ("model", "rng", "loader"):
+        await both.one.write(f"run/{name}.tmp", PACKED)
+        await both.one.rename(f"run/{name}.tmp", f"run/{name}")
+    for _ in range(2 * BULK_FILES):
+        await both.one.write("run/log", b"step\n", os.O_APPEND)
+    assert sorted(both.at_server("run")) == [b"loader", b"log", b"model", b"rng"]
+    assert not leases(both)
+
+
+async def test_new_subdirectories_inherit_the_lease_of_bulk_work(both: Scene) -> None:
+    await unpack(both.one, "ckpt")
+    await both.one.mkdir("ckpt/new")
+    assert await both.one.holds("ckpt/new")
+
+
+async def test_a_lease_from_removals_covers_neither_new_files_nor_appends(both: Scene) -> None:
+    for number in range(8):
+        await both.one.write(f"ckpt/{number}")
+    for number in range(6):
+        await both.one.unlink(f"ckpt/{number}")
+    assert await both.one.holds("ckpt/7")
+    await both.one.write("ckpt/7", PACKED, os.O_APPEND)
+    assert both.one.meta.drained() is None
+    await both.one.write("ckpt/marker", b"2")
+    assert b"marker" in both.at_server("ckpt")
+    assert not await both.one.holds("ckpt")
+
+
+async def test_a_job_does_not_prolong_the_lease_of_bulk_work_that_has_ended(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await unpack(both.one, "ckpt")
+    held = both.one.meta.router.held
+    held._return_idle()
+    monkeypatch.setattr(bulk_work, "PAUSE_S", 0)
+    await both.one.write("ckpt/0", b"step\n", os.O_APPEND)
+    await both.one.mkdir("ckpt/step")
+    await both.one.write("ckpt/step/model")
+    held._return_idle()
+    await until(lambda: not leases(both))
+
+
+@pytest.mark.parametrize("publisher", ["one", "two"])
+async def test_the_rename_of_a_directory_waits_for_the_files_below_it(both: Scene, publisher: str) -> None:
+    await unpack(both.one, "ckpt/tmp/ranks/1")
+    await getattr(both, publisher).take("ckpt")
+    both.store.open.clear()
+    await both.one.write("ckpt/tmp/ranks/1/last", PACKED)
+    await getattr(both, publisher).find("ckpt/tmp")
+    publishing = asyncio.ensure_future(getattr(both, publisher).rename("ckpt/tmp", "ckpt/step"))
+    asyncio.get_running_loop().call_later(0.05, both.store.open.set)
+    await publishing
+    assert b"last" in both.at_server("ckpt/step/ranks/1")
+
+
+@pytest.mark.parametrize("unanswered", [None, REPORT, EVERYTHING])
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_the_rename_of_a_directory_fails_if_a_mount_that_wrote_below_it_is_lost(
+    both: Scene, unanswered: int | None, is_lost: bool
+) -> None:
+    await unpack(both.one, "ckpt/tmp/ranks/1")
+    table, writer = both.harness.server.leader_state.leases, both.one.meta.session_id
+    async with both.away():
+        await both.one.write("ckpt/tmp/ranks/1/last", PACKED)
+        publishing = asyncio.ensure_future(both.two.rename("ckpt/tmp", "ckpt/step"))
+        await until(lambda: (writer, REPORT) in table._recalls)
+        if unanswered is not None:
+            table._revoke(writer, unanswered)
+            await until(lambda: (writer, EVERYTHING) in table._recalls or table.claims.blocking_s(writer))
+        if is_lost:
+            await both.expire()
+            with pytest.raises(FsError, match="files may be missing") as refusal:
+                await publishing
+            assert refusal.value.errno == errno.EIO
+            assert both.at_server("ckpt") == [b"tmp"]
+            publishing = asyncio.ensure_future(both.two.rename("ckpt/tmp", "ckpt/step"))
+            await publishing
+    await publishing
+    assert is_lost or b"last" in both.at_server("ckpt/step/ranks/1")
+
+
+async def test_a_mount_that_unmounts_after_its_last_file_is_not_lost(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    await unpack(both.one, "ckpt/tmp/ranks/1")
+    table = both.harness.server.leader_state.leases
+    monkeypatch.setattr(both.one.meta.router.held, "recall", lambda _: None)  # it crosses the detach
+    publishing = asyncio.ensure_future(both.two.rename("ckpt/tmp", "ckpt/step"))
+    await until(lambda: table._recalls)
+    await both.one.meta.close()
+    await publishing
+
+
+async def test_the_rename_of_a_directory_does_not_wait_for_leaseholders_elsewhere(both: Scene) -> None:
+    await both.one.mkdir("data")
+    await unpack(both.one, "data")
+    async with both.away():
+        await both.two.rename("ckpt/tmp", "ckpt/step")
+        assert leases(both)
