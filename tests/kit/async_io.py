@@ -10,6 +10,7 @@ import functools
 import mmap
 import os
 import struct
+from pathlib import Path
 from typing import Final
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
@@ -57,6 +58,16 @@ def aio(operation: str, fd: int, address: int = 0, count: int = 0, offset: int =
         except InterruptedError:  # io_uring interrupts its users to finish earlier requests
             continue
         return _checked(event[2])
+
+
+def has_io_uring() -> bool:
+    """Return False if the administrator has disabled io_uring for all users."""
+    setting = Path("/proc/sys/kernel/io_uring_disabled")
+    return not setting.exists() or int(setting.read_text()) != 2
+
+
+#: The interface that random tests choose for io_uring.
+IO_URING: Final = "io_uring" if has_io_uring() else "aio"
 
 
 class _Ring:

@@ -21,6 +21,7 @@ import pytest
 from jepsen import disk, network
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.kernel.suid_probe import exec_checks_again
+from tests.kit.async_io import has_io_uring
 from tests.kit.repository import ROOT
 
 #: If this variable is 1, an unmet need fails the test.
@@ -64,6 +65,7 @@ _PROBES: Final = {
     "cgroups": ("cgroups (root, and a writable /sys/fs/cgroup)", _can_make_cgroups),
     "kernel-stacks": ("kernel stacks (CAP_SYS_ADMIN outside user namespaces)", lambda: _succeeds("cat /proc/self/stack")),
     "system-calls": ("/proc/PID/syscall, which User-mode Linux lacks", Path("/proc/self/syscall").exists),
+    "io-uring": ("io_uring", has_io_uring),
     "suid": ("a kernel with the fix for CVE-2024-43882", exec_checks_again),
     "fuse-7.34": ("FUSE 7.34", lambda: _offers(minor=34)),
     "fuse-tmpfile": ("FUSE_TMPFILE", lambda: _offers(minor=37)),

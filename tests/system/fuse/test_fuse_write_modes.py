@@ -262,7 +262,7 @@ def test_sendfile_under_a_lock_sees_what_another_mount_has_appended(paths: tuple
         assert os.sendfile(opened(Path(os.devnull), os.O_WRONLY), fd, 0, 100) == 3
 
 
-@pytest.mark.parametrize("submit", [aio, io_uring])
+@pytest.mark.parametrize("submit", [aio, pytest.param(io_uring, marks=pytest.mark.needs("io-uring"))])
 @pytest.mark.parametrize("flags", [os.O_RDWR | os.O_DIRECT, os.O_RDWR | os.O_APPEND], ids=["direct", "append"])
 def test_an_asynchronous_read_sees_what_another_mount_has_appended(
     paths: tuple[Path, Path], opened: Opener, flags: int, submit: Callable[..., int]

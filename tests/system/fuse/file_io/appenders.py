@@ -10,6 +10,7 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tests.kit.async_io import IO_URING
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuse.file_io.calls import Memory, bits, split, transfer
 from tests.system.fuse.file_io.comparison import Mismatch, expect_equal
@@ -47,13 +48,13 @@ class Appender(NamedTuple):
 def random_appender(rng: random.Random, writer: int, driver: str) -> Appender:
     while True:
         appending = rng.choice(["open", "open", "setfl", "write"])
-        via = rng.choice(["plain", "plain", "p", "v", "v2", "aio", "io_uring"])
+        via = rng.choice(["plain", "plain", "p", "v", "v2", "aio", IO_URING])
         open_flags = [rng.choice(["O_WRONLY", "O_RDWR"]), *rng.choice([[], [], ["O_DIRECT"], ["O_DSYNC"]])]
         rw_flags = rng.choice([[], ["RWF_DSYNC"]]) if via in ("v2", "aio", "io_uring") else []
         if appending == "open":
             open_flags.append("O_APPEND")
         if appending == "write":
-            via = rng.choice(["v2", "aio", "io_uring"])
+            via = rng.choice(["v2", "aio", IO_URING])
             rw_flags.append("RWF_APPEND")
         sizes = rng.choices([10, 100, 999, PAGE, 5000], k=20)
         if rng.random() < 0.3:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from tests.kit import acl_text
+from tests.kit.async_io import IO_URING
 from tests.kit.real.cluster import Cluster
 from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender
 from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file, expect_equal
@@ -199,7 +200,7 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
     followers = [
         (
             rng.choice(["O_RDONLY", "O_RDONLY|O_DIRECT", "O_RDWR", "O_RDWR|O_APPEND"]),
-            rng.choice(["plain", "p", "aio", "io_uring"]),
+            rng.choice(["plain", "p", "aio", IO_URING]),
         )
         for _ in range(rng.choice([0, 1, 2, 2]))
     ]

@@ -10,6 +10,8 @@ import random
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
+from tests.kit.async_io import IO_URING
+
 PAGE: Final = 4096
 MIB: Final = 1 << 20
 CHUNK: Final = 64 * MIB
@@ -83,7 +85,7 @@ _FALLOCATE_MODES: Final = (
     *("FALLOC_FL_PUNCH_HOLE", "FALLOC_FL_COLLAPSE_RANGE", "FALLOC_FL_INSERT_RANGE", "FALLOC_FL_UNSHARE_RANGE"),
 )
 #: "plain" is read or write, "p" is pread or pwrite, "v" is readv or writev, and "v2" is preadv2 or pwritev2.
-_INTERFACES: Final = ("plain", "plain", "p", "v", "v2", "v2", "aio", "io_uring")
+_INTERFACES: Final = ("plain", "plain", "p", "v", "v2", "v2", "aio", IO_URING)
 _SLOTS: Final = 3
 
 
@@ -173,7 +175,7 @@ class _Author:
             return step("msync", mapping=self.one(*sorted(self.mapped[self.process])))
         if self.chance(0.2):
             return self.sync()
-        self.interfaces = ["v2", "aio", "io_uring"]
+        self.interfaces = ["v2", "aio", IO_URING]
         write = self.write()
         write.arguments["flags"] = self.flags(self.rw_flags, self.one("RWF_DSYNC", "RWF_SYNC"))
         return write
@@ -246,7 +248,7 @@ class _Author:
     def sync(self) -> Step:
         if self.chance(0.2):
             return step("sync_file_range", fd=self.fd(), offset=self.offset(), size=self.size(), how=self.one(2, 3, 7))
-        via = self.one("plain", "plain", "aio", "io_uring")
+        via = self.one("plain", "plain", "aio", IO_URING)
         return step("sync", fd=self.fd(), via=via, how=self.one("fsync", "fdatasync"))
 
     def fadvise(self) -> Step:
