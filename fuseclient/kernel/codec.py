@@ -321,7 +321,7 @@ def supplementary_groups(extensions: memoryview) -> tuple[int, ...]:
 
 
 def body_end(length: int, extension_units: int) -> int:
-    """Return the offset at which the body ends and the extensions begin. The driver negotiates no extensions."""
+    """Return the offset at which the body ends and the extensions begin."""
     end = length - extension_units * p.EXTENSION_UNIT_BYTES
     if end < _START:
         raise ProtocolError("the extensions are longer than the request")

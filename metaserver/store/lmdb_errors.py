@@ -15,8 +15,8 @@ from keelfs.metaserver.store.errors import StoreCorrupt, StoreDenied, StoreError
 from keelfs.metaserver.store.pairs import KEY_MAX
 
 #: The size of the test allocation in `_has_space`. It exceeds what LMDB writes with one call.
-_MORE_ADDRESSES: Final = "raise `ulimit -v` or systemd's LimitAS"
 _PROBE_BYTES: Final = 4 << 20
+_MORE_ADDRESSES: Final = "raise `ulimit -v` or systemd's LimitAS"
 
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _DENIED_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})

@@ -238,9 +238,8 @@ class LmdbStore:
 
     def grow_if_half_full(self) -> None:
         """Double the map once the file has reached half of it, if there is address space. The restrictions of `grow` apply."""
-        if (map_bytes := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes and data_file.can_map(
-            map_bytes
-        ):
+        map_bytes = _map_for(self._map_bytes, data_file.file_bytes(self._env))
+        if map_bytes > self._map_bytes and data_file.can_map(map_bytes):
             self.grow(map_bytes)  # if that failed, LMDB would have no map at all
 
     def renew(self) -> None:
