@@ -439,6 +439,8 @@ class Journal:
                 self._pack_ready.clear()
                 self._push(self.last)
                 await self._pack_ready.wait()
+            if change.answer is not None:
+                await _run_replay_step(replay.locate(change.request), replay)
             self._queue.popleft()
             if change.answer is not None:
                 self._pass_on(change, change.answer)

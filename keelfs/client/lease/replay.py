@@ -20,6 +20,7 @@ Set-aside files are reported only at the end, because a later rename may still g
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import stat
 from collections.abc import Awaitable, Callable
@@ -112,6 +113,18 @@ class JournalReplay:
             if local_change.name:
                 self._intended_names.setdefault(ino, (attr.fields.parent, local_change.name))
             await self._replay_update(request, kind, attr)
+
+    async def locate(self, request: pb.Request) -> None:
+        """Fetch the paths of a follower's inodes. Otherwise `forbids` would count those with unknown paths as exposed."""
+        kind = request.WhichOneof("op") or ""
+        if not self._exposed or kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
+            return
+        message = getattr(request, kind)
+        for ino in (*footprint.inodes(kind, message), *footprint.parents(kind, message)):
+            with contextlib.suppress(FsError):  # the inode is gone
+                fields = Attr((await self._aside_files.ask(getattr=pb.GetAttr(ino=ino))).attr).fields
+                if fields.nlink == 1 or stat.S_ISDIR(fields.mode):  # any of several names could be exposed
+                    await self._aside_files.learn(self._known_names, ino, fields.parent)
 
     def forbids(self, request: pb.Request) -> bool:
         """Return whether a follower must fail, because it depends on a change that was set aside.

@@ -428,6 +428,26 @@ async def test_changes_that_rely_on_a_refused_chmod_are_not_applied(
         assert await set_aside(both) == {place: MINE}
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("path", ["e/f", "e", "d/f"])
+async def test_a_waiting_change_fails_only_below_a_refused_chmod_even_if_its_path_is_unknown(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    leaseholder = both.one
+    await leaseholder.write("e/f", OLD)
+    ino = await leaseholder.ino(path)
+    leaseholder.meta.router.held.hand_over((ino,))
+    await leaseholder.sync()
+    monkeypatch.setattr(leaseholder.aside_files, "names", dict)
+    async with both.away():
+        await chmod(leaseholder, "d", 0o700)
+        waiting = leaseholder.meta.change(pb.Request(setattr={"ino": ino, "valid": FATTR_MODE, "mode": 0o750}))
+        await both.expire()
+        await chmod(both.two, "d", 0o775)
+    with pytest.raises(FsError, match="set aside") if path == "d/f" else contextlib.nullcontext():
+        await waiting
+
+
 async def test_a_late_chmod_that_narrows_access_is_applied_even_if_an_earlier_one_is_refused(both: Scene) -> None:
     async with both.away():
         await chmod(both.one, "d/f", 0o600)
