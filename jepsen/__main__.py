@@ -24,7 +24,7 @@ from jepsen.errors import HarnessError
 from jepsen.judge import PASS, UNDECIDED, VIOLATION, judge
 from jepsen.nemeses import NEMESES
 from jepsen.run import ALL_NODES, CROWD, HISTORY, LEADER, Plan, run, why_unrunnable
-from jepsen.summary import summarize
+from jepsen.summary import describe_restarts, summarize
 from jepsen.workloads import WORKLOADS
 from keelfs.base.errors import ClientError
 
@@ -186,6 +186,8 @@ def check_history(path: Path, *, write: bool) -> int:
         faults += f", {len(ineffective)} without effect"
     if proxied := summary["through_proxies"]:
         print("operations through proxies:", *(f"{node}={count}" for node, count in proxied.items()))
+    for line in describe_restarts(summary):
+        print(line)
     print(
         f"{judgement.verdict}: {run_history.about['workload']} under {run_history.about['nemesis']}, {counts}, {faults}, "
         f"longest time without success {summary['longest_gap_s']:.2f} s{'; ' if judgement.why else ''}{judgement.why}"

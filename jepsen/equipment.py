@@ -15,7 +15,7 @@ class Equipment:
     - `disks`, `clocks`: each node has its own disk, or its own fake clock.
     - `store`: file data is stored on an S3 server.
     - `spare`: there is a host for one more node.
-    - `mirror`, `group`: the workload must provide a mirror, or a cache group.
+    - `mirror`, `group`, `job`: the workload must provide a mirror, a cache group, or a job that publishes checkpoints.
     - `key`: the cache group's volume is encrypted.
     - `raft_groups`: the cluster has several Raft groups.
     - `moves`: volumes move between Raft groups.
@@ -31,6 +31,7 @@ class Equipment:
     spare: bool = False
     mirror: bool = False
     group: bool = False
+    job: bool = False
     key: bool = False
     raft_groups: bool = False
     moves: bool = False

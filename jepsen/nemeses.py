@@ -11,7 +11,20 @@ from dataclasses import dataclass
 from typing import Final
 
 from jepsen.equipment import Equipment
-from jepsen.faults import absences, clocks, disasters, disks, groups, members, mirrors, networks, nodes, raft_groups, stores
+from jepsen.faults import (
+    absences,
+    clocks,
+    disasters,
+    disks,
+    groups,
+    jobs,
+    members,
+    mirrors,
+    networks,
+    nodes,
+    raft_groups,
+    stores,
+)
 from jepsen.faults.fault import Injector
 
 _NO_EQUIPMENT: Final = Equipment()
@@ -120,6 +133,14 @@ _ALL: Final = (
     ),
     Nemesis("cut-client", "a client is partitioned from all nodes", (networks.cut_client,), (3.0, 8.0)),
     Nemesis("kill-client", "SIGKILL to a mount", (networks.kill_client,), spares_programs=False, needs=_SHORT_SESSIONS),
+    Nemesis(
+        "client-power",
+        "a mount's machine loses power, often right after a job has published a checkpoint",
+        (jobs.lose_rank_after_publish, jobs.lose_rank_after_bulk_publish, jobs.lose_client_at_any_time),
+        (4.0, 5.0),
+        spares_programs=False,
+        needs=Equipment(job=True, session_ttl_s=20),
+    ),
     Nemesis(
         "away",
         "a mount is partitioned or paused until its session expires",

@@ -12,6 +12,7 @@ from typing import Any, Final
 from jepsen.checkers.verdict import Violation
 from jepsen.history import OK, History, Operation
 from jepsen.judge import Judgement
+from jepsen.summary import describe_restarts
 
 _WIDTH: Final = 1000
 _LEFT: Final = 60
@@ -56,6 +57,7 @@ def render(history: History, judgement: Judgement, summary: dict[str, Any]) -> s
         f"<span class={judgement.verdict}>{judgement.verdict}</span></h1>",
         f"<p>{escape(judgement.why)}</p>" if judgement.why else "",
         f"<p>{len(operations)} operations ({counts}). Run again with</p><pre>{escape(about['command'])}</pre>",
+        *(f"<p>{escape(line)}</p>" for line in describe_restarts(summary)),
         *(_violation(violation) for violation in judgement.violations[:20]),
         "<h2>Operations per second</h2>",
         _plot(history.faults, scale, _rates(operations, scale)),

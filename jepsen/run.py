@@ -46,6 +46,7 @@ from jepsen.workloads import (
     WITH_ABSENCES,
     WITH_DATA,
     WITH_GROUP,
+    WITH_JOB,
     WITH_LIVE_MOUNTS,
     WITH_RESTORES,
     WITH_TRASH,
@@ -107,7 +108,7 @@ def why_unrunnable(plan: Plan) -> str:
     if not _is_promised(plan.workload, plan.nemesis):
         return f"{plan.workload} promises nothing under {plan.nemesis}"
     if not suits(plan.workload, plan.nemesis):
-        lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
+        lack = "mirror" if needs.mirror else "cache group" if needs.group else "job" if needs.job else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
     if plan.subdir and plan.workload in _WHOLE_VOLUME:
         return f"{plan.workload} needs mounts of the whole volume"
@@ -134,7 +135,7 @@ def _is_promised(workload: str, nemesis: str) -> bool:
 def suits(workload: str, nemesis: str) -> bool:
     """Return whether the nemesis can affect the workload, and the workload's guarantee applies under it."""
     needs = NEMESES[nemesis].needs
-    requirements = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
+    requirements = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP), (needs.job, WITH_JOB))
     return _is_promised(workload, nemesis) and all(workload in suitable for is_needed, suitable in requirements if is_needed)
 
 

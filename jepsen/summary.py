@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Any, Final
 
+from jepsen.checkers.checkpoints import restarts
 from jepsen.history import FAIL, OK, History, Operation
 from jepsen.judge import Judgement, through_proxies
 
@@ -73,6 +74,15 @@ def p99_ms(successes: Sequence[Operation], begin: float, end: float) -> float | 
     return round(latencies[min(len(latencies) - 1, len(latencies) * 99 // 100)] * 1000, 2) if latencies else None
 
 
+def describe_restarts(summary: dict[str, Any]) -> list[str]:
+    """Return a line for each kind of restart of a job."""
+    return [
+        f"restarts, {kind}: {times['count']}; from the loss to the first write: "
+        f"median {times['median_s']} s, max {times['max_s']} s"
+        for kind, times in summary["restarts"].items()
+    ]
+
+
 def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
     """Return the contents of summary.json."""
     faults = fault_impacts(history)
@@ -89,6 +99,7 @@ def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
         "operations": {kind: kinds[kind] for kind in ("ok", "fail", "info")},
         "longest_gap_s": max((fault.gap_s for fault in faults), default=0.0),
         "faults": [asdict(fault) for fault in faults],
+        "restarts": restarts(history.operations, history.faults),
         "without_effect": [f"{fault.op}: {fault.result}" for fault in history.faults if fault.kind == FAIL],
         "check_seconds": round(judgement.seconds, 2),
     }

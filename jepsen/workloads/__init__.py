@@ -9,6 +9,7 @@ from jepsen.workloads.appends import AppendsWorkload
 from jepsen.workloads.bank import BankWorkload
 from jepsen.workloads.calls import CallsWorkload
 from jepsen.workloads.changes import ChangesWorkload
+from jepsen.workloads.checkpoints import CheckpointsWorkload
 from jepsen.workloads.closed_files import ClosedFilesWorkload
 from jepsen.workloads.coherence import CoherenceWorkload
 from jepsen.workloads.crash_order import CrashOrderWorkload
@@ -51,17 +52,18 @@ _ALL: Final[tuple[Workload, ...]] = (
     SnapshotsWorkload(),
     junctions.JunctionsWorkload(),
     RestoresWorkload(),
+    CheckpointsWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Workloads that write file data, and so are affected by faults of the object store.
 WITH_DATA: Final = (
     *("appends", "versions", "unlinked", "coherence", "crash-order"),
-    *("closed-files", "models", "snapshots", "junctions", "restores"),
+    *("closed-files", "models", "snapshots", "junctions", "restores", "checkpoints"),
 )
 #: Workloads with several volumes, and each volume's path. They keep directories open, so their mounts must not be killed.
 VOLUMES: Final = {"junctions": junctions.PLACES}
 #: The minimum number of processes per mount. The default is one.
-PROCESSES: Final = {"junctions": junctions.PROCESSES}
+PROCESSES: Final = {"junctions": junctions.PROCESSES, "checkpoints": 2}
 #: Workloads that depend on the first Raft group's ports or changelog, so their volume stays there.
 IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
 #: Workloads whose guarantee survives the expiry of a session, but not the death of a mount.
@@ -70,6 +72,8 @@ WITH_ABSENCES: Final = ("closed-files",)
 WITH_LIVE_MOUNTS: Final = ("lock-names",)
 #: Workloads whose checker allows for the data loss of a restore. It also receives the nemesis's operations.
 WITH_RESTORES: Final = ("restores",)
+#: Workloads with a job that publishes checkpoints.
+WITH_JOB: Final = ("checkpoints",)
 #: Workloads whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
 #: Workloads that need the administrator's certificate, or directories that the team does not have.
@@ -77,6 +81,6 @@ AS_ROOT: Final = ("calls", "changes", "grpc", "snapshots", "junctions", "closed-
 #: Workloads whose volume has a trash. They mount the whole volume.
 WITH_TRASH: Final = ("times",)
 #: The numbers of mounts from which the seed chooses. The default is two. With four mounts, two share a node.
-MOUNTS: Final = {"coherence": (3, 4)}
+MOUNTS: Final = {"coherence": (3, 4), "checkpoints": (3,)}
 #: For workloads with a mirror, each mount's consistency level. "" is a mount of the source cluster.
 CONSISTENCY: Final = {"mirrors": mirrors.CONSISTENCY}

@@ -1,0 +1,68 @@
+"""The machine of a job's rank loses power. The faults follow the history of the workload `checkpoints` to find their moment."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import shutil
+import signal
+import time
+from typing import Final
+
+from jepsen.checkers.checkpoints import PUBLISH
+from jepsen.cluster import Cluster
+from jepsen.faults.fault import Fault
+
+_PUBLISHED: Final = f'"kind":"ok","op":"{PUBLISH}"'
+_WAIT_S: Final = 40.0  # the job may first have to wait until the session of the last victim has expired
+_POLL_S: Final = 0.005
+_CYCLE_S: Final = 4.0  # about the time from one checkpoint to the next
+
+
+def lose_rank_after_publish(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _lose_power(cluster, _victim(_await_publish(cluster, only_bulk=False), rng))
+
+
+def lose_rank_after_bulk_publish(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _lose_power(cluster, _victim(_await_publish(cluster, only_bulk=True), rng))
+
+
+def lose_client_at_any_time(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    _await_publish(cluster, only_bulk=False)  # so that the job has recovered from the last loss
+    time.sleep(rng.random() * _CYCLE_S)
+    return _lose_power(cluster, rng.choice(sorted(cluster.mounts)))
+
+
+def _victim(ranks: list[str], rng: random.Random) -> str:
+    """Choose the publisher, or more often the last rank at the barrier, which has had the least time to write back."""
+    return ranks[0] if rng.random() < 0.25 else ranks[-1]
+
+
+def _await_publish(cluster: Cluster, *, only_bulk: bool) -> list[str]:
+    """Wait for the next publish, and return the ranks' hosts as they reached the barrier. If none comes, return all clients."""
+    history, deadline_s = cluster.home / "work0.events", time.monotonic() + _WAIT_S
+    if not history.exists():  # `python -m jepsen health` runs no job
+        return sorted(cluster.mounts)
+    with open(history, encoding="utf-8") as lines:
+        lines.seek(0, os.SEEK_END)
+        while time.monotonic() < deadline_s:
+            line = lines.readline()
+            if not line:
+                time.sleep(_POLL_S)
+            elif _PUBLISHED in line and line.startswith("{") and line.endswith("\n"):
+                about = json.loads(line)["value"]
+                if about["bulk"] or not only_bulk:
+                    return [f"client{number}" for number in about["ranks"]]
+    return sorted(cluster.mounts)
+
+
+def _lose_power(cluster: Cluster, client: str) -> Fault:
+    """Kill a mount so that no packet tells the servers, and wipe its cache."""
+    cluster.mounts[client].send_signal(signal.SIGSTOP)  # at once, because the rest takes a while
+    lost_s = time.monotonic()
+    cluster.lab.cut(client, list(cluster.nodes))
+    cluster.lab.abort(client)  # or the kernel would deliver what is left in the sockets when the network is healed
+    cluster.kill_mount(client)
+    shutil.rmtree(cluster.home / f"{client}.cache", ignore_errors=True)
+    return Fault(client, lambda: "" if cluster.mounts[client].runs else "dead", began_s=lost_s)

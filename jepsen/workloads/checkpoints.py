@@ -1,0 +1,274 @@
+"""A training job that never calls fsync, beside programs that unpack trees on the same mounts.
+
+The first process of the first mount launches the job. Each rank is a thread that works on another *node*, which here means a
+mount. The barrier is the end of these threads.
+
+    checkpoints/tmp-N -> checkpoints/renamed-N      published by a rename
+    checkpoints/marked-N                            published by the file MARKER in it
+    logs/rank-R
+    trees/NAME
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import random
+import shutil
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from jepsen.checkers import checkpoints
+from jepsen.checkers.verdict import Violation
+from jepsen.history import Operation
+from jepsen.workloads.trees import mounts
+from jepsen.workloads.workload import Recorder
+
+_CHECKPOINTS, _LOGS, _TREES = "checkpoints", "logs", "trees"
+_MARKER: Final = "complete"
+_RANKS: Final = 2
+_SHARD_BYTES: Final = 1_200_000  # too large for a pack
+_SMALL_BYTES: Final = (300, 14_000)  # inline, and packed
+_FEW: Final = (2, 6)
+_HUNDREDS: Final = (200, 300)
+_BULK_CHANCE: Final = 0.3
+_LINES: Final = (2, 10)  # that a rank logs between two checkpoints
+_LINE_S: Final = 0.2
+_UNPACK_PAUSE_S: Final = 8.0
+
+
+class CheckpointsWorkload:
+    name = "checkpoints"
+    promise = "A job that never calls fsync finds its latest published checkpoint whole after the loss of a node."
+
+    def prepare(self, root: Path) -> None:
+        for name in (_CHECKPOINTS, _LOGS, _TREES):
+            (root / name).mkdir()
+
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        if (recorder.client, recorder.process) == (0, 0):
+            return _Job(root, recorder).step
+        if recorder.process == 1:
+            return partial(_unpack_and_remove, root, recorder)
+        return partial(time.sleep, 1)
+
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        recorder.invoke(checkpoints.LOAD, "", None, partial(_load, root), changes=False)
+
+    def check(self, operations: Sequence[Operation]) -> list[Violation]:
+        return checkpoints.check(operations)
+
+
+class _Died(Exception):
+    """A program has failed, normally because its node is lost."""
+
+
+class _Node:
+    """One life of a mount. It is reached through a descriptor, so its programs cannot go on in the mount's successor."""
+
+    def __init__(self, root: Path, recorder: Recorder) -> None:
+        """Raises OSError if nothing is mounted."""
+        self._fd = os.open(root, os.O_PATH)
+        self._recorder = recorder
+        self.client = recorder.client
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+    def is_alive(self) -> bool:
+        try:
+            os.statvfs(self._fd)
+        except OSError:
+            return False
+        return True
+
+    def run(self, op: str, key: str, value: Any, work: Callable[[Path], Any]) -> Any:
+        """Call `work` with the workload's directory, record that, and return its result. Raises _Died."""
+
+        def call() -> Any:
+            try:
+                return work(Path(f"/proc/self/fd/{self._fd}"))
+            except OSError as error:
+                if self.is_alive():
+                    raise
+                raise OSError(errno.ENOTCONN, "the node is lost") from error
+
+        completion = self._recorder.invoke(op, key, value, call)
+        if not completion.ok:
+            raise _Died
+        return completion.value
+
+
+class _File(NamedTuple):
+    path: str
+    size: int
+    is_renamed: bool = False  # it is written under another name first
+
+    def contents(self, key: str) -> bytes:
+        line = f"{key}/{self.path}\n".encode()
+        return (line * (self.size // len(line) + 1))[: self.size]
+
+
+class _Job:
+    """The launcher. It keeps nothing across a restart that the job should read from the file system."""
+
+    def __init__(self, root: Path, recorder: Recorder) -> None:
+        self._places = [(path, recorder.on(client)) for client, path in mounts(root).items()]
+        self._rng = recorder.rng
+        self._keys = (f"{number:06}" for number in itertools.count(1))
+        self._ranks: list[_Node] = []
+        self._is_running = False
+        self._bulk: set[str] = set()  # the checkpoints of hundreds of files
+        self._met_bulk = False  # since the job has died
+
+    def step(self) -> None:
+        """Start the job if it is not running, and otherwise take it to its next checkpoint."""
+        try:
+            if self._is_running:
+                self._train()
+                self._save()
+            else:
+                self._start()
+        except _Died:
+            self._is_running = False
+
+    def _start(self) -> None:
+        """Choose nodes, unused ones first. Load the latest checkpoint, remove all others, and append to the logs."""
+        used = {node.client for node in self._ranks}
+        for node in self._ranks:
+            node.close()
+        self._ranks = []
+        for path, recorder in sorted(self._places, key=lambda place: (place[1].client in used, self._rng.random())):
+            with contextlib.suppress(OSError):
+                node = _Node(path, recorder)
+                if len(self._ranks) < _RANKS and node.is_alive():
+                    self._ranks.append(node)
+                else:
+                    node.close()
+        if not self._ranks:
+            raise _Died
+        first = self._ranks[0]
+        names = first.run("list", "", None, lambda root: os.listdir(root / _CHECKPOINTS))
+        self._met_bulk |= any(_key(name) in self._bulk for name in names)
+        latest, _ = first.run(checkpoints.LOAD, "", None, _load) or ("", {})
+        first.run("prune", latest, None, partial(_remove_others, latest))
+        about = {"ranks": [node.client for node in self._ranks], "bulk": self._met_bulk}
+        first.run(checkpoints.RESUME, latest, about, partial(_log, range(_RANKS)))
+        self._is_running, self._met_bulk = True, False
+
+    def _train(self) -> None:
+        """Log for a while, and then read the latest checkpoint. Reading it at once would recall its leases."""
+        for _ in range(self._rng.randint(*_LINES)):
+            time.sleep(_LINE_S)
+            for rank, node in enumerate(self._ranks):
+                node.run("log", str(rank), None, partial(_log, [rank]))
+        self._rng.choice(self._ranks).run(checkpoints.LOAD, "", None, _load)
+
+    def _save(self) -> None:
+        """Write a checkpoint on all ranks. The first one at the barrier publishes it, and removes the previous one."""
+        rng, key = self._rng, next(self._keys)
+        is_bulk = rng.random() < _BULK_CHANCE
+        if is_bulk:
+            self._bulk.add(key)
+        name = f"tmp-{key}" if is_bulk or rng.random() < 0.4 else f"marked-{key}"
+        shared_part = rng.choice((0.0, 0.0, 0.5, 1.0))
+        with ThreadPoolExecutor(_RANKS) as threads:
+            saves = {}
+            for rank, node in enumerate(self._ranks):
+                files = _rank_files(rng, rank, rng.randint(*(_HUNDREDS if is_bulk else _FEW)), shared_part)
+                digests = {file.path: _digest(file.contents(key)) for file in files}
+                write = partial(_write, f"{_CHECKPOINTS}/{name}", key, files)
+                saves[threads.submit(node.run, checkpoints.SAVE, key, digests, write)] = node
+            arrived = [saves[save] for save in as_completed(saves)]
+        for save in saves:
+            save.result()
+        about = {"ranks": [node.client for node in arrived], "bulk": is_bulk}
+        arrived[0].run(checkpoints.PUBLISH, key, None, partial(_publish, name, about))
+        arrived[0].run("prune", key, None, partial(_remove_others, key))
+
+
+def _rank_files(rng: random.Random, rank: int, count: int, shared_part: float) -> list[_File]:
+    """Choose a shard and `count` small files. About `shared_part` of them are not in the rank's own directory."""
+    sizes = [_SHARD_BYTES, *itertools.islice(itertools.cycle(_SMALL_BYTES), count)]
+    rng.shuffle(sizes)
+    return [
+        _File(f"rank{rank}{'-' if rng.random() < shared_part else '/'}{number}", size, is_renamed=rng.random() < 0.25)
+        for number, size in enumerate(sizes)
+    ]
+
+
+def _write(directory: str, key: str, files: Sequence[_File], root: Path) -> None:
+    made = set()
+    for file in files:
+        path = root / directory / file.path
+        if path.parent not in made:
+            os.makedirs(path.parent, exist_ok=True)
+            made.add(path.parent)
+        if file.is_renamed:
+            path.with_suffix(".part").write_bytes(file.contents(key))
+            path.with_suffix(".part").rename(path)
+        else:
+            path.write_bytes(file.contents(key))
+
+
+def _publish(name: str, about: dict[str, Any], root: Path) -> dict[str, Any]:
+    """Publish the checkpoint in the directory `name`. Return `about`, from which the nemesis chooses its victim."""
+    directory = root / _CHECKPOINTS / name
+    if name.startswith("tmp-"):
+        directory.rename(directory.with_name(f"renamed-{_key(name)}"))
+    else:
+        (directory / _MARKER).write_text("done\n")
+    return about
+
+
+def _remove_others(key: str, root: Path) -> None:
+    for directory in (root / _CHECKPOINTS).iterdir():
+        if _key(directory.name) != key:
+            shutil.rmtree(directory)
+
+
+def _log(ranks: Sequence[int], root: Path) -> None:
+    for rank in ranks:
+        with open(root / _LOGS / f"rank-{rank}", "ab") as log:
+            log.write(b"the loss is falling\n")
+
+
+def _load(root: Path) -> tuple[str, dict[str, str]] | None:
+    """Return the number of the latest published checkpoint, and the digests of its files."""
+    for directory in sorted((root / _CHECKPOINTS).iterdir(), key=lambda path: _key(path.name), reverse=True):
+        if directory.name.startswith("renamed-") or (directory / _MARKER).exists():
+            files = (path for path in _files_below(directory) if path.name != _MARKER)
+            return _key(directory.name), {str(path.relative_to(directory)): _digest(path.read_bytes()) for path in files}
+    return None
+
+
+def _files_below(directory: Path) -> Iterator[Path]:
+    """Yield all files in a tree. Unlike `rglob`, hide no error: a lost node must not look like an empty directory."""
+    for path in directory.iterdir():
+        yield from _files_below(path) if path.is_dir() else [path]
+
+
+def _key(name: str) -> str:
+    return name.partition("-")[2]
+
+
+def _digest(data: bytes) -> str:
+    return f"{len(data)} bytes {zlib.crc32(data):08x}"
+
+
+def _unpack_and_remove(root: Path, recorder: Recorder) -> None:
+    """Create hundreds of files in a row as tar does, and remove them after a pause."""
+    rng, tree = recorder.rng, f"{_TREES}/{recorder.name()}"
+    files = [_File(f"{number // 50}/{number}", rng.choice(_SMALL_BYTES)) for number in range(rng.randint(*_HUNDREDS))]
+    with contextlib.suppress(OSError, _Died), contextlib.closing(_Node(root, recorder)) as node:
+        node.run("unpack", tree, len(files), partial(_write, tree, "", files))
+        time.sleep(rng.random() * _UNPACK_PAUSE_S)
+        node.run("remove", tree, None, lambda root: shutil.rmtree(root / tree))
+    time.sleep(rng.random() * _UNPACK_PAUSE_S)
