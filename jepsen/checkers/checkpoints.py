@@ -3,7 +3,8 @@
     SAVE     key: the checkpoint's number; value: {path: digest} of the files that one rank writes and closes
     PUBLISH  key: the checkpoint's number; result: {"ranks": their clients, as they reached the barrier; "bulk": true or false}
     LOAD     result: [number, {path: digest}] of the latest published checkpoint, or null if there is none
-    RESUME   the first write after a start. value: {"ranks": their clients; "bulk": whether the start has touched bulk work}
+    PRUNE    result: the numbers of the checkpoints that it has removed
+    RESUME   the first write after a start; value: the ranks' clients
 
 The job removes a checkpoint only after it has published a later one.
 """
@@ -24,7 +25,10 @@ from jepsen.history import OK, Operation
 SAVE: Final = "save"
 PUBLISH: Final = "publish"
 LOAD: Final = "load"
+PRUNE: Final = "prune"
 RESUME: Final = "resume"
+#: A rank that saves this many files does bulk work.
+BULK_FILES: Final = 200
 WHOLE: Final = "a published checkpoint is whole"
 KEPT: Final = "a published checkpoint stays until the next one"
 NO_ERROR: Final = "only the programs of a lost node fail"
@@ -74,20 +78,33 @@ def _errors(operations: Sequence[Operation]) -> list[Violation]:
 
 def restarts(operations: Sequence[Operation], faults: Sequence[Operation]) -> dict[str, dict[str, float]]:
     """Sum up the times from the loss of a rank's node until the job's next first write, by the kind of restart."""
-    resumes = [operation for operation in operations if operation.op == RESUME and operation.kind == OK]
+    successes = [operation for operation in operations if operation.kind == OK]
+    resumes = [operation for operation in successes if operation.op == RESUME]
+    bulk = {operation.key for operation in operations if operation.op == SAVE and len(operation.value) >= BULK_FILES}
+    at_bulk = [operation.returned for operation in successes if bulk and bulk.intersection(_touched(operation))]
     times: dict[str, list[float]] = defaultdict(list)
     for before, after in pairwise(resumes):
         losses = [
             fault.called
             for fault in faults
-            if before.called < fault.called < after.called and _clients(fault) & set(before.value["ranks"])
+            if before.called < fault.called < after.called and _clients(fault) & set(before.value)
         ]
         if losses:
-            times["at bulk work" if after.value["bulk"] else "plain"].append(after.returned - min(losses))
+            met_bulk = any(min(losses) < at < after.returned for at in at_bulk)
+            times["at bulk work" if met_bulk else "plain"].append(after.returned - min(losses))
     return {
         kind: {"count": len(waits), "median_s": round(statistics.median(waits), 1), "max_s": round(max(waits), 1)}
         for kind, waits in sorted(times.items())
     }
+
+
+def _touched(operation: Operation) -> Sequence[str]:
+    """Return the checkpoints that a successful operation has used."""
+    if operation.op == PRUNE:
+        return list(operation.result)
+    if operation.op == LOAD:
+        return list(operation.result or ())[:1]
+    return [operation.key] if operation.op in (SAVE, PUBLISH) else []
 
 
 def _clients(fault: Operation) -> set[int]:

@@ -37,8 +37,8 @@ _RANKS: Final = 2
 _SHARD_BYTES: Final = 1_200_000  # too large for a pack
 _SMALL_BYTES: Final = (300, 14_000)  # inline, and packed
 _FEW: Final = (2, 6)
-_HUNDREDS: Final = (200, 300)
-_BULK_CHANCE: Final = 0.3
+_HUNDREDS: Final = (checkpoints.BULK_FILES, 300)
+_BULK_CHANCE: Final = 0.35
 _LINES: Final = (2, 10)  # that a rank logs between two checkpoints
 _LINE_S: Final = 0.2
 _UNPACK_PAUSE_S: Final = 8.0
@@ -125,8 +125,6 @@ class _Job:
         self._keys = (f"{number:06}" for number in itertools.count(1))
         self._ranks: list[_Node] = []
         self._is_running = False
-        self._bulk: set[str] = set()  # the checkpoints of hundreds of files
-        self._met_bulk = False  # since the job has died
 
     def step(self) -> None:
         """Start the job if it is not running, and otherwise take it to its next checkpoint."""
@@ -155,13 +153,10 @@ class _Job:
         if not self._ranks:
             raise _Died
         first = self._ranks[0]
-        names = first.run("list", "", None, lambda root: os.listdir(root / _CHECKPOINTS))
-        self._met_bulk |= any(_key(name) in self._bulk for name in names)
         latest, _ = first.run(checkpoints.LOAD, "", None, _load) or ("", {})
-        first.run("prune", latest, None, partial(_remove_others, latest))
-        about = {"ranks": [node.client for node in self._ranks], "bulk": self._met_bulk}
-        first.run(checkpoints.RESUME, latest, about, partial(_log, range(_RANKS)))
-        self._is_running, self._met_bulk = True, False
+        first.run(checkpoints.PRUNE, latest, None, partial(_remove_others, latest))
+        first.run(checkpoints.RESUME, latest, [node.client for node in self._ranks], partial(_log, range(_RANKS)))
+        self._is_running = True
 
     def _train(self) -> None:
         """Log for a while, and then read the latest checkpoint. Reading it at once would recall its leases."""
@@ -175,8 +170,6 @@ class _Job:
         """Write a checkpoint on all ranks. The first one at the barrier publishes it, and removes the previous one."""
         rng, key = self._rng, next(self._keys)
         is_bulk = rng.random() < _BULK_CHANCE
-        if is_bulk:
-            self._bulk.add(key)
         name = f"tmp-{key}" if is_bulk or rng.random() < 0.4 else f"marked-{key}"
         shared_part = rng.choice((0.0, 0.0, 0.5, 1.0))
         with ThreadPoolExecutor(_RANKS) as threads:
@@ -191,7 +184,7 @@ class _Job:
             save.result()
         about = {"ranks": [node.client for node in arrived], "bulk": is_bulk}
         arrived[0].run(checkpoints.PUBLISH, key, None, partial(_publish, name, about))
-        arrived[0].run("prune", key, None, partial(_remove_others, key))
+        arrived[0].run(checkpoints.PRUNE, key, None, partial(_remove_others, key))
 
 
 def _rank_files(rng: random.Random, rank: int, count: int, shared_part: float) -> list[_File]:
@@ -228,10 +221,11 @@ def _publish(name: str, about: dict[str, Any], root: Path) -> dict[str, Any]:
     return about
 
 
-def _remove_others(key: str, root: Path) -> None:
-    for directory in (root / _CHECKPOINTS).iterdir():
-        if _key(directory.name) != key:
-            shutil.rmtree(directory)
+def _remove_others(key: str, root: Path) -> list[str]:
+    others = [directory for directory in (root / _CHECKPOINTS).iterdir() if _key(directory.name) != key]
+    for directory in others:
+        shutil.rmtree(directory)
+    return [_key(directory.name) for directory in others]
 
 
 def _log(ranks: Sequence[int], root: Path) -> None:

@@ -64,15 +64,19 @@ def test_a_history_in_which_no_checkpoint_is_read_proves_nothing() -> None:
 
 
 def test_a_restart_is_timed_from_the_first_loss_of_a_rank() -> None:
-    def resume(at: float, *ranks: int, bulk: bool = False) -> Operation:
-        return operation(checkpoints.RESUME, at, value={"ranks": list(ranks), "bulk": bulk})
+    def resume(at: float, *ranks: int) -> Operation:
+        return operation(checkpoints.RESUME, at, value=list(ranks))
 
     def loss(at: float, client: int) -> Operation:
         return Operation(NEMESIS, 0, "lose", "", None, f"client{client} (dead)", OK, at, at + 4)
 
-    resumes = [resume(0, 0, 1), resume(14, 0, 2), resume(26, 1, 2), resume(59, 0, 1, bulk=True)]
+    resumes = [resume(0, 0, 1), resume(14, 0, 2), resume(26, 1, 2), resume(59, 0, 1)]
+    bulk_work = [
+        operation(checkpoints.SAVE, 30, "7", dict.fromkeys(map(str, range(checkpoints.BULK_FILES)), "a")),
+        operation(checkpoints.PRUNE, 55, "6", result=["7"]),
+    ]
     losses = [loss(3, 2), loss(10, 1), loss(20, 0), loss(40, 2), loss(50, 1)]  # the first one hits a spare node
-    assert checkpoints.restarts(resumes, losses) == {
+    assert checkpoints.restarts([*resumes, *bulk_work], losses) == {
         "plain": {"count": 2, "median_s": 6.0, "max_s": 7.0},
         "at bulk work": {"count": 1, "median_s": 20.0, "max_s": 20.0},
     }
