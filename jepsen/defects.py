@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import math
 import os
 import sys
 import time
@@ -387,6 +388,22 @@ def ignores_claims() -> None:
     patch(Claims, blocker=lambda *_: 0)
 
 
+def leases_for_all_work() -> None:
+    """Every mkdir and any four changes earn an exclusive lease, which the mount keeps for 5 to 10 s."""
+    from keelfs.client.lease import bulk_work, demand, held_directories
+
+    patch(bulk_work, BULK_FILES=0)
+    patch(demand, IN_A_ROW_S=math.inf)
+    patch(held_directories, IDLE_S=5.0)
+
+
+def renames_without_flush() -> None:
+    """A leader renames a directory without waiting for the leaseholders below it."""
+    from keelfs.metaserver.lease import directory_renames
+
+    patch(directory_renames.DirectoryRenames, writers=lambda *_, **__: directory_renames.NOBODY)
+
+
 def archives_late() -> None:
     """The leader uploads its log to the backups only once a minute."""
     from keelfs.metaserver.backup import archiver
@@ -408,6 +425,7 @@ class Defect:
     nemesis: str
     patch: Callable[[], None]
     mounts_at: str = "leader"  # proxies delay replies, which can mask unrelated defects
+    seconds: float = 0.0  # if set, a run in the matrix needs this long, because few of its faults can show the bug
 
     @property
     def what(self) -> str:
@@ -438,6 +456,7 @@ _ALL: Final = (
     Defect("leaves-changes-behind", SERVER, "names", "move", leaves_changes_behind),
     Defect("reaps-on-arrival", SERVER, "unlinked", "move", reaps_on_arrival),
     Defect("archives-late", SERVER, "restores", "lose-cluster", archives_late),
+    Defect("renames-without-flush", SERVER, "checkpoints", "client-power", renames_without_flush, seconds=120.0),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),
@@ -445,6 +464,7 @@ _ALL: Final = (
     Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
     Defect("creates-ahead", MOUNT, "crash-order", "kill-client", creates_ahead),
+    Defect("leases-for-all-work", MOUNT, "checkpoints", "client-power", leases_for_all_work, seconds=120.0),
     Defect("trusts-strangers", MOUNT, "models", "group-impostor", trusts_strangers),
     Defect("trusts-members", MOUNT, "models", "group-liar", trusts_members),
     Defect("waits-for-members", MOUNT, "models", "group-freeze", waits_for_members),

@@ -64,10 +64,7 @@ EXPECTED: Final = {
     **_rows("cut_leader cut_leader_with_client cut_follower one_way", Expected("node-disconnected", r"^n\d")),
     "cut_link": Expected("node-disconnected", r"n\d$"),
     **_rows("deafen_client abort_client cut_client kill_client", Expected("mount-silent", _CLIENT, may_warn=True)),
-    **_rows(
-        "lose_rank_after_publish lose_rank_after_bulk_publish lose_client_at_any_time",
-        Expected("mount-silent", _CLIENT, may_warn=True),
-    ),
+    **_rows("lose_rank_after_publish lose_client_at_any_time", Expected("mount-silent", _CLIENT, may_warn=True)),
     **_rows("cut_mount_for_long freeze_mount_for_long", Expected("mount-silent", _CLIENT, may_warn=True)),
     **_rows("stall_leader_disk stall_disks", Expected("disk-slow", repeats=True)),
     # A node stops if its log fails, and falls silent if its event loop waits for the disk.

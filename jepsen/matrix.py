@@ -115,7 +115,7 @@ class Runs:
     def defect(self, name: str) -> str:
         """Run with an injected defect. Return a failure message, or "" if the defect was detected."""
         defect = DEFECTS[name]
-        arguments = ("--defect", name, "--mounts-at", defect.mounts_at)
+        arguments = ("--defect", name, "--mounts-at", defect.mounts_at, "--seconds", str(max(defect.seconds, self._seconds)))
         is_detected = any(self.run(defect.workload, defect.nemesis, *arguments) == 1 for _ in range(ATTEMPTS))
         return "" if is_detected else f"{name} was not found in {ATTEMPTS} runs"
 

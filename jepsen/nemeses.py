@@ -136,7 +136,7 @@ _ALL: Final = (
     Nemesis(
         "client-power",
         "a mount's machine loses power, often right after a job has published a checkpoint",
-        (jobs.lose_rank_after_publish, jobs.lose_rank_after_bulk_publish, jobs.lose_client_at_any_time),
+        (*[jobs.lose_rank_after_publish] * 3, jobs.lose_client_at_any_time),
         (4.0, 5.0),
         spares_programs=False,
         needs=Equipment(job=True, session_ttl_s=20),

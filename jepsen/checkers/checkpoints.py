@@ -1,7 +1,7 @@
 """Checks that every published checkpoint of a job is whole, and measures how soon the job restarts.
 
     SAVE     key: the checkpoint's number; value: {path: digest} of the files that one rank writes and closes
-    PUBLISH  key: the checkpoint's number; result: {"ranks": their clients, as they reached the barrier; "bulk": true or false}
+    PUBLISH  key: the checkpoint's number; result: the ranks' clients, as they reached the barrier
     LOAD     result: [number, {path: digest}] of the latest published checkpoint, or null if there is none
     PRUNE    result: the numbers of the checkpoints that it has removed
     RESUME   the first write after a start; value: the ranks' clients
@@ -70,6 +70,9 @@ def _differences(saved: Mapping[str, str], found: Mapping[str, str]) -> list[str
 
 def _errors(operations: Sequence[Operation]) -> list[Violation]:
     failed = [one for one in operations if str(one.result).startswith("error") and one.result not in _EXPLAINED]
+    # The rename of bulk work is refused if a rank was lost before it had written back.
+    refusals = {(PUBLISH, key, "error: EIO") for key in _bulk_keys(operations)}
+    failed = [one for one in failed if (one.op, one.key, one.result) not in refusals]
     if not failed:
         return []
     message = f"{len(failed)} operations failed, the first one with {failed[0].result}"
@@ -80,7 +83,7 @@ def restarts(operations: Sequence[Operation], faults: Sequence[Operation]) -> di
     """Sum up the times from the loss of a rank's node until the job's next first write, by the kind of restart."""
     successes = [operation for operation in operations if operation.kind == OK]
     resumes = [operation for operation in successes if operation.op == RESUME]
-    bulk = {operation.key for operation in operations if operation.op == SAVE and len(operation.value) >= BULK_FILES}
+    bulk = _bulk_keys(operations)
     at_bulk = [operation.returned for operation in successes if bulk and bulk.intersection(_touched(operation))]
     times: dict[str, list[float]] = defaultdict(list)
     for before, after in pairwise(resumes):
@@ -96,6 +99,10 @@ def restarts(operations: Sequence[Operation], faults: Sequence[Operation]) -> di
         kind: {"count": len(waits), "median_s": round(statistics.median(waits), 1), "max_s": round(max(waits), 1)}
         for kind, waits in sorted(times.items())
     }
+
+
+def _bulk_keys(operations: Sequence[Operation]) -> set[str]:
+    return {operation.key for operation in operations if operation.op == SAVE and len(operation.value) >= BULK_FILES}
 
 
 def _touched(operation: Operation) -> Sequence[str]:

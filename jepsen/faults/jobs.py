@@ -21,25 +21,18 @@ _CYCLE_S: Final = 4.0  # about the time from one checkpoint to the next
 
 
 def lose_rank_after_publish(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    return _lose_power(cluster, _victim(_await_publish(cluster, only_bulk=False), rng))
-
-
-def lose_rank_after_bulk_publish(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    return _lose_power(cluster, _victim(_await_publish(cluster, only_bulk=True), rng))
+    """Choose the publisher, or more often the last rank at the barrier, which has had the least time to write back."""
+    ranks = _await_publish(cluster)
+    return _lose_power(cluster, ranks[0] if rng.random() < 0.2 else ranks[-1])
 
 
 def lose_client_at_any_time(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    _await_publish(cluster, only_bulk=False)  # so that the job has recovered from the last loss
+    _await_publish(cluster)  # so that the job has recovered from the last loss
     time.sleep(rng.random() * _CYCLE_S)
     return _lose_power(cluster, rng.choice(sorted(cluster.mounts)))
 
 
-def _victim(ranks: list[str], rng: random.Random) -> str:
-    """Choose the publisher, or more often the last rank at the barrier, which has had the least time to write back."""
-    return ranks[0] if rng.random() < 0.25 else ranks[-1]
-
-
-def _await_publish(cluster: Cluster, *, only_bulk: bool) -> list[str]:
+def _await_publish(cluster: Cluster) -> list[str]:
     """Wait for the next publish, and return the ranks' hosts as they reached the barrier. If none comes, return all clients."""
     history, deadline_s = cluster.home / "work0.events", time.monotonic() + _WAIT_S
     if not history.exists():  # `python -m jepsen health` runs no job
@@ -51,9 +44,7 @@ def _await_publish(cluster: Cluster, *, only_bulk: bool) -> list[str]:
             if not line:
                 time.sleep(_POLL_S)
             elif _PUBLISHED in line and line.startswith("{") and line.endswith("\n"):
-                about = json.loads(line)["value"]
-                if about["bulk"] or not only_bulk:
-                    return [f"client{number}" for number in about["ranks"]]
+                return [f"client{number}" for number in json.loads(line)["value"]]
     return sorted(cluster.mounts)
 
 

@@ -76,6 +76,7 @@ class _Node:
     def __init__(self, root: Path, recorder: Recorder) -> None:
         """Raises OSError if nothing is mounted."""
         self._fd = os.open(root, os.O_PATH)
+        self._root = Path(f"/proc/self/fd/{self._fd}")
         self._recorder = recorder
         self.client = recorder.client
 
@@ -83,10 +84,11 @@ class _Node:
         os.close(self._fd)
 
     def is_alive(self) -> bool:
+        """Ask the mount something that the kernel does not cache, and that makes no mount write back."""
         try:
-            os.statvfs(self._fd)
-        except OSError:
-            return False
+            os.getxattr(self._root, "user.absent")
+        except OSError as error:
+            return error.errno not in (errno.ENOTCONN, errno.ECONNABORTED)
         return True
 
     def run(self, op: str, key: str, value: Any, work: Callable[[Path], Any]) -> Any:
@@ -94,7 +96,7 @@ class _Node:
 
         def call() -> Any:
             try:
-                return work(Path(f"/proc/self/fd/{self._fd}"))
+                return work(self._root)
             except OSError as error:
                 if self.is_alive():
                     raise
@@ -170,7 +172,7 @@ class _Job:
         """Write a checkpoint on all ranks. The first one at the barrier publishes it, and removes the previous one."""
         rng, key = self._rng, next(self._keys)
         is_bulk = rng.random() < _BULK_CHANCE
-        name = f"tmp-{key}" if is_bulk or rng.random() < 0.4 else f"marked-{key}"
+        name = f"tmp-{key}" if is_bulk or rng.random() < 0.3 else f"marked-{key}"
         shared_part = rng.choice((0.0, 0.0, 0.5, 1.0))
         with ThreadPoolExecutor(_RANKS) as threads:
             saves = {}
@@ -182,8 +184,9 @@ class _Job:
             arrived = [saves[save] for save in as_completed(saves)]
         for save in saves:
             save.result()
-        about = {"ranks": [node.client for node in arrived], "bulk": is_bulk}
-        arrived[0].run(checkpoints.PUBLISH, key, None, partial(_publish, name, about))
+        if not all(node.is_alive() for node in arrived):  # like any collective call, the barrier needs all ranks
+            raise _Died
+        arrived[0].run(checkpoints.PUBLISH, key, None, partial(_publish, name, [node.client for node in arrived]))
         arrived[0].run(checkpoints.PRUNE, key, None, partial(_remove_others, key))
 
 
@@ -211,14 +214,14 @@ def _write(directory: str, key: str, files: Sequence[_File], root: Path) -> None
             path.write_bytes(file.contents(key))
 
 
-def _publish(name: str, about: dict[str, Any], root: Path) -> dict[str, Any]:
-    """Publish the checkpoint in the directory `name`. Return `about`, from which the nemesis chooses its victim."""
+def _publish(name: str, clients: list[int], root: Path) -> list[int]:
+    """Publish the checkpoint in the directory `name`. Return `clients`, from which the nemesis chooses its victim."""
     directory = root / _CHECKPOINTS / name
     if name.startswith("tmp-"):
         directory.rename(directory.with_name(f"renamed-{_key(name)}"))
     else:
         (directory / _MARKER).write_text("done\n")
-    return about
+    return clients
 
 
 def _remove_others(key: str, root: Path) -> list[str]:

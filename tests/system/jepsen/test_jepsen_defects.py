@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.checkers.checkpoints import WHOLE
 from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
 
@@ -47,6 +48,7 @@ LAWS = {
     "leaves-changes-behind": LOST_NAMES,
     "reaps-on-arrival": {"no error reaches a program"},
     "archives-late": {"only the last 10 s before a loss are lost"},
+    "renames-without-flush": {WHOLE},
     "hears-nothing": LOST_NAMES,
     "closes-too-early": {"replaced as a whole"},
     "acknowledges-too-early": {OLD_STATE},
@@ -54,6 +56,7 @@ LAWS = {
     "ignores-recalls": {OLD_STATE, REFUSED},
     "sends-backwards": {NO_PREFIX, REFUSED},
     "creates-ahead": {NO_PREFIX},
+    "leases-for-all-work": {WHOLE},
     "trusts-strangers": {"no wrong byte"},
     "trusts-members": {"no wrong byte"},
     "waits-for-members": {"delays are bounded"},

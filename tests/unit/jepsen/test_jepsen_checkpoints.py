@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,8 @@ def load(key: str, files: dict[str, str]) -> Operation:
 
 
 FIRST = checkpoint("1", 0)
+BULK = operation(checkpoints.SAVE, 10, "2", dict.fromkeys(map(str, range(checkpoints.BULK_FILES)), "a"))
+REFUSED = operation(checkpoints.PUBLISH, 12, "2", result="error: EIO", kind=INFO)
 HISTORIES = {
     "whole": ([load("1", FILES)], set()),
     "a file is missing": ([load("1", {"rank0/0": "a", "rank1/0": "b"})], {WHOLE}),
@@ -48,6 +51,8 @@ HISTORIES = {
     "an unanswered publish has a hole": ([*checkpoint("2", 10, INFO), load("2", {})], {WHOLE}),
     "published after the load": ([load("1", FILES), *checkpoint("2", 30)], set()),
     "a node is lost": ([operation("log", 5, result="error: ENOTCONN", kind=INFO), load("1", FILES)], set()),
+    "the rename of bulk work is refused": ([BULK, REFUSED, load("1", FILES)], set()),
+    "the rename of a few files is refused": ([REFUSED, load("1", FILES)], {NO_ERROR}),
     "a survivor gets an error": ([operation(checkpoints.LOAD, 5, result="error: EIO", kind=INFO)], {NO_ERROR}),
 }
 
@@ -71,10 +76,7 @@ def test_a_restart_is_timed_from_the_first_loss_of_a_rank() -> None:
         return Operation(NEMESIS, 0, "lose", "", None, f"client{client} (dead)", OK, at, at + 4)
 
     resumes = [resume(0, 0, 1), resume(14, 0, 2), resume(26, 1, 2), resume(59, 0, 1)]
-    bulk_work = [
-        operation(checkpoints.SAVE, 30, "7", dict.fromkeys(map(str, range(checkpoints.BULK_FILES)), "a")),
-        operation(checkpoints.PRUNE, 55, "6", result=["7"]),
-    ]
+    bulk_work = [replace(BULK, called=30, returned=31), operation(checkpoints.PRUNE, 55, "1", result=["2"])]
     losses = [loss(3, 2), loss(10, 1), loss(20, 0), loss(40, 2), loss(50, 1)]  # the first one hits a spare node
     assert checkpoints.restarts([*resumes, *bulk_work], losses) == {
         "plain": {"count": 2, "median_s": 6.0, "max_s": 7.0},
