@@ -39,6 +39,7 @@ _SMALL_BYTES: Final = (300, 14_000)  # inline, and packed
 _FEW: Final = (2, 6)
 _HUNDREDS: Final = (checkpoints.BULK_FILES, 300)
 _BULK_CHANCE: Final = 0.35
+_SHARED_CHANCE: Final = 0.3
 _LINES: Final = (2, 10)  # that a rank logs between two checkpoints
 _LINE_S: Final = 0.2
 _UNPACK_PAUSE_S: Final = 8.0
@@ -173,7 +174,7 @@ class _Job:
         rng, key = self._rng, next(self._keys)
         is_bulk = rng.random() < _BULK_CHANCE
         name = f"tmp-{key}" if is_bulk or rng.random() < 0.3 else f"marked-{key}"
-        shared_part = rng.choice((0.0, 0.0, 0.5, 1.0))
+        shared_part = rng.choice((0.5, 1.0)) if rng.random() < _SHARED_CHANCE else 0.0
         with ThreadPoolExecutor(_RANKS) as threads:
             saves = {}
             for rank, node in enumerate(self._ranks):
