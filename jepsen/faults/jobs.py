@@ -49,11 +49,13 @@ def _await_publish(cluster: Cluster) -> list[str]:
 
 
 def _lose_power(cluster: Cluster, client: str) -> Fault:
-    """Kill a mount so that no packet tells the servers, and wipe its cache."""
+    """Kill a mount so that no packet tells the servers, and wipe its cache.
+
+    Healing then mounts as a new machine. One that dies twice a minute would lose the right to cache, and so get no leases.
+    """
     cluster.mounts[client].send_signal(signal.SIGSTOP)  # at once, because the rest takes a while
     lost_s = time.monotonic()
-    cluster.lab.cut(client, list(cluster.nodes))
-    cluster.lab.abort(client)  # or the kernel would deliver what is left in the sockets when the network is healed
+    cluster.lab.replace_client(client)
     cluster.kill_mount(client)
     shutil.rmtree(cluster.home / f"{client}.cache", ignore_errors=True)
     return Fault(client, lambda: "" if cluster.mounts[client].runs else "dead", began_s=lost_s)

@@ -42,7 +42,7 @@ _BULK_CHANCE: Final = 0.35
 _SHARED_CHANCE: Final = 0.3
 _LINES: Final = (2, 10)  # that a rank logs between two checkpoints
 _LINE_S: Final = 0.2
-_UNPACK_PAUSE_S: Final = 8.0
+_UNPACK_PAUSE_S: Final = 16.0
 
 
 class CheckpointsWorkload:
