@@ -38,8 +38,8 @@ _SHARD_BYTES: Final = 1_200_000  # too large for a pack
 _SMALL_BYTES: Final = (300, 14_000)  # inline, and packed
 _FEW: Final = (2, 6)
 _HUNDREDS: Final = (checkpoints.BULK_FILES, 300)
-_BULK_CHANCE: Final = 0.35
-_SHARED_CHANCE: Final = 0.3
+_BULK_CHANCE: Final = 0.45
+_SHARED_CHANCE: Final = 0.2
 _LINES: Final = (2, 10)  # that a rank logs between two checkpoints
 _LINE_S: Final = 0.2
 _UNPACK_PAUSE_S: Final = 16.0
@@ -195,8 +195,9 @@ def _rank_files(rng: random.Random, rank: int, count: int, shared_part: float) -
     """Choose a shard and `count` small files. About `shared_part` of them are not in the rank's own directory."""
     sizes = [_SHARD_BYTES, *itertools.islice(itertools.cycle(_SMALL_BYTES), count)]
     rng.shuffle(sizes)
+    renamed_part = rng.choice((0.0, 0.0, 0.5))
     return [
-        _File(f"rank{rank}{'-' if rng.random() < shared_part else '/'}{number}", size, is_renamed=rng.random() < 0.25)
+        _File(f"rank{rank}{'-' if rng.random() < shared_part else '/'}{number}", size, is_renamed=rng.random() < renamed_part)
         for number, size in enumerate(sizes)
     ]
 
