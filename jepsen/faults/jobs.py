@@ -15,7 +15,7 @@ from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
 
 _PUBLISHED: Final = f'"kind":"ok","op":"{PUBLISH}"'
-_WAIT_S: Final = 40.0  # the job may first have to wait until the session of the last victim has expired
+_WAIT_S: Final = 90.0  # the job may have to wait until the last victim's session has expired, and the machine may be busy
 _POLL_S: Final = 0.005
 _CYCLE_S: Final = 4.0  # about the time from one checkpoint to the next
 
