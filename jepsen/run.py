@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen import disk, group, network, pods, worker
+from jepsen import disk, eager_leases, group, network, pods, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, describe_effects
@@ -46,6 +46,7 @@ from jepsen.workloads import (
     WITH_ABSENCES,
     WITH_DATA,
     WITH_GROUP,
+    WITH_JOB,
     WITH_LIVE_MOUNTS,
     WITH_RESTORES,
     WITH_TRASH,
@@ -107,7 +108,7 @@ def why_unrunnable(plan: Plan) -> str:
     if not _is_promised(plan.workload, plan.nemesis):
         return f"{plan.workload} promises nothing under {plan.nemesis}"
     if not suits(plan.workload, plan.nemesis):
-        lack = "mirror" if needs.mirror else "cache group" if needs.group else "data in a store"
+        lack = "mirror" if needs.mirror else "cache group" if needs.group else "job" if needs.job else "data in a store"
         return f"{plan.nemesis} does nothing to {plan.workload}, which has no {lack}"
     if plan.subdir and plan.workload in _WHOLE_VOLUME:
         return f"{plan.workload} needs mounts of the whole volume"
@@ -134,7 +135,7 @@ def _is_promised(workload: str, nemesis: str) -> bool:
 def suits(workload: str, nemesis: str) -> bool:
     """Return whether the nemesis can affect the workload, and the workload's guarantee applies under it."""
     needs = NEMESES[nemesis].needs
-    requirements = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
+    requirements = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP), (needs.job, WITH_JOB))
     return _is_promised(workload, nemesis) and all(workload in suitable for is_needed, suitable in requirements if is_needed)
 
 
@@ -161,8 +162,7 @@ def hosts(plan: Plan) -> Hosts:
         clients=clients,
         pods=clients[plan.seed % 2 :: 2],
         offer=[*pods.OFFERS][plan.seed // 2 % len(pods.OFFERS)],
-        # With a few files, mounts keep changing between both ways of working.
-        bulk_files="8" if plan.seed % 3 == 2 and not plan.defect else "0",
+        bulk_files=_bulk_files(plan),
         consistency=consistency,
         preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
@@ -173,6 +173,13 @@ def hosts(plan: Plan) -> Hosts:
         raft_groups=groups,
         volumes=tuple(Placed(name, 1 + index % groups, path) for index, (name, path) in enumerate(places.items(), first)),
     )
+
+
+def _bulk_files(plan: Plan) -> str:
+    """Return the number of files that earn a lease. With a few, mounts keep changing between both ways of working."""
+    if plan.workload in WITH_JOB:
+        return eager_leases.PRODUCT
+    return "8" if plan.seed % 3 == 2 and not plan.defect else "0"
 
 
 @dataclass
