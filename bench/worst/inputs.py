@@ -71,7 +71,7 @@ class Inputs:
         self.tenant = self.session()
         # While any session holds a lease, the leader checks every request against the leases.
         self._holder = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME, leases=True, acknowledges=True)
-        self._holder.do("mkdir", parent=self.root.attached.root, name=b"leased", mode=0o755)
+        self._holder.do("mkdir", parent=self.root.attached.root, name=b"leased", mode=0o755, claims=True)
         #: A file with the most links: one on each level of both chains, and the rest below `wide`. Ten are left for requests.
         self.linked = self.file(self.top, b"linked")
         self.wide = self.directory(self.top, b"wide")

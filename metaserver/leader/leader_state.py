@@ -215,7 +215,7 @@ class LeaderState(ElectedState, WriteConditions):
 
     def on_closed(self, session: LiveSession) -> None:
         super().on_closed(session)
-        self.leasing.drop_session(session.id)
+        self.leasing.drop_session(session.id, session.volume)
         self.background.drop_session(session)
 
     def on_all_back(self) -> None:

@@ -38,7 +38,7 @@ class Leasing:
         self._stores = stores
         self._sessions = tables.sessions
         self.admission: Final = Admission(
-            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited
+            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
         )
         self.lessor: Final = Lessor(
             self._txn,
@@ -56,7 +56,8 @@ class Leasing:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
 
-    def drop_session(self, session: int) -> None:
+    def drop_session(self, session: int, volume: int) -> None:
+        self.admission.renames.drop_session(session, volume)
         self.admission.drop_session(session)
         self._leases.drop_session(session)
 
@@ -112,6 +113,7 @@ class Leasing:
     def _check_leases(self) -> None:
         self._leases.revoke_overdue()
         self.recall_forbidden()
+        self.admission.renames.forget_old_losses()
 
     async def _maintain_claims(self) -> None:
         while True:

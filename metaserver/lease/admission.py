@@ -106,14 +106,21 @@ class Admission:
     `unlimited` has the volumes that are known to have no limits, and `owners_unlimited` those without user or group quotas.
     """
 
-    def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
+    def __init__(
+        self,
+        txn: ReadTxn,
+        table: LeaseTable,
+        unlimited: Container[int],
+        owners_unlimited: Container[int],
+        clock: Callable[[], float],
+    ) -> None:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.removals: Final = PendingRemovals()
-        self._renames = DirectoryRenames(txn, table)
+        self.renames: Final = DirectoryRenames(txn, table, clock)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         # For each inode, the number of changes in progress that list it in `named`, `moving` and `charge.assigns`.
         self._named: Counter[int] = Counter()
@@ -174,7 +181,7 @@ class Admission:
             leaseholders = table.leaseholders_near(stream.volume, _tops(stream))
             recalls = [(leaseholder, REPORT) for leaseholder in leaseholders if leaseholder != stream.session]
             reported = True
-        writers = self._renames.writers(stream, request) if kind == "rename" else NOBODY
+        writers = self.renames.writers(stream, request) if kind == "rename" else NOBODY
         if not recalls and writers.leaseholders:
             recalls = writers.recalls(table, reported=reported)
             reported = True
@@ -196,11 +203,8 @@ class Admission:
     def refusal_by_claim(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
         """Return the error for a change that a claim blocks and that cannot wait at the leader, or None.
 
-        This applies to changes from a journal and to changes that open a file. The client resends them. It also applies to a
-        rename whose wait has failed.
+        This applies to changes from a journal and to changes that open a file. The client resends them.
         """
-        if kind == "rename" and (refusal := self._renames.refusal(stream.session, request.seq)) is not None:
-            return refusal
         if (request.at_ns or kind in _OPENING) and self._blocker(stream, request, kind):
             return FsError(errno.EAGAIN if request.at_ns else errno.EINPROGRESS, "another mount may have unsent changes here")
         return None
@@ -542,7 +546,6 @@ class Admission:
 
     def drop_session(self, session: int) -> None:
         self.growth.drop_session(session)
-        self._renames.drop_session(session)
         self._last_blocked.pop(session, None)
         for key in [key for key in self._changes if key[0] == session]:
             self.end(*key)

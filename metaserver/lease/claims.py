@@ -87,10 +87,8 @@ class Claims:
         """The directories on which a session has unsettled claims."""
         return self._claimants[session].directories if session in self._claimants else ()
 
-    def sessions_in(self, volume: int, tops: Collection[int]) -> set[int]:
-        """Return the sessions with unsettled claims in the trees at `tops`."""
-        sessions = self._sessions.get(volume, {})
-        return {session for ino in filter(Region(self._txn, tops).contains, sessions) for session in sessions[ino]}
+    def sessions_in(self, volume: int) -> list[int]:
+        return [session for session, claimant in self._claimants.items() if claimant.volume == volume]
 
     def any_in(self, volume: int) -> bool:
         return volume in self._sessions
@@ -111,8 +109,8 @@ class Claims:
                         break
                     visited.add(ino)
                     if ino in sessions:
-                        # Moving a directory takes leases on both it and its parent. A claim on an ancestor alone does not
-                        # block, or one claim on the root would stop the whole volume.
+                        # A mount of 0.4.0 moves a directory locally, with leases on both it and its parent. A claim on an
+                        # ancestor alone does not block, or one claim on the root would stop the whole volume.
                         blockers |= sessions[ino].intersection(sessions.get(account.parent, ()))
             if blockers := blockers - {requester}:
                 return min(blockers)
@@ -122,7 +120,9 @@ class Claims:
         """Raise Blocked if a claim blocks an admin call that changes these directories or anything below `tree`."""
         blocker = self.blocker(volume, directories)
         if tree and not blocker:
-            blocker = min(self.sessions_in(volume, (tree,)), default=0)
+            sessions = self._sessions.get(volume, {})
+            claimed_in_tree = filter(Region(self._txn, (tree,)).contains, sessions)
+            blocker = next((min(sessions[ino]) for ino in claimed_in_tree), 0)
         if blocker:
             self.note_blocking(blocker)
             raise Blocked(blocker)

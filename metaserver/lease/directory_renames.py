@@ -1,22 +1,27 @@
 """Keeps the rename of a directory from publishing a tree that lacks another mount's files (invariant L13).
 
 A job publishes a checkpoint of many files by renaming its directory, after all ranks have closed their files. So the rename
-waits until the leaseholders below the directory have written back. If one of them is lost instead, the rename fails.
+waits until the leaseholders below the directory have written back. If one of them is lost instead, the rename fails once.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from keelfs.core import footprint, machine
+from keelfs.core import footprint, keys, machine
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
 
+#: For this long after a leaseholder's session has ended, its job may still publish. Later, a restarted job would be refused.
+LOSS_KEPT_S: Final = 60.0
 _INCOMPLETE: Final = (
     "the directory was not renamed, because a mount that was writing in it is lost, and files may be missing. "
     "Check them, and then rename it again"
@@ -39,42 +44,78 @@ class Writers(NamedTuple):
 NOBODY: Final = Writers([], [])
 
 
-class DirectoryRenames:
-    """The renames of directories that wait, during one leadership. Both dictionaries are by session, and then by seq."""
+@dataclass(slots=True)
+class _Loss:
+    """The directories in which a session may have had unsent changes when it ended."""
 
-    def __init__(self, txn: ReadTxn, table: LeaseTable) -> None:
+    volume: int
+    directories: set[int]
+    until_s: float
+
+
+class _Trees:
+    """The directories that a rename moves or replaces, with everything below them. Valid until the state changes."""
+
+    def __init__(self, txn: ReadTxn, session: int, request: meta_pb2.Request) -> None:
+        self._txn = txn
+        self.tops: list[int] = []
+        self._has_subdirectories = False
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
+            if machine.find_result(txn, session, request.seq) is None:  # or it is resent, and only fetches its result
+                inodes = footprint.find_all(txn, [entry.ino for entry in footprint.entries(txn, "rename", request.rename)])
+                self.tops = [inode.ino for inode in inodes if inode.is_dir]
+                self._has_subdirectories = any(inode.is_dir and inode.nlink != 2 for inode in inodes)
+        self._region = Region(txn, self.tops)
+
+    def among(self, directories: Collection[int]) -> Iterator[int]:
+        """Yield those of the directories that are in the trees."""
+        if not self._has_subdirectories:
+            return (top for top in self.tops if top in directories)
+        # A claim can outlast its directory, which would count as inside every region.
+        return (ino for ino in filter(self._region.contains, directories) if self._txn.get(keys.inode(ino)) is not None)
+
+
+class DirectoryRenames:
+    """Decides on the renames of directories during one leadership. `clock` returns monotonic seconds."""
+
+    def __init__(self, txn: ReadTxn, table: LeaseTable, clock: Callable[[], float]) -> None:
         self._txn = txn
         self._table = table
-        self._awaited: dict[int, dict[int, set[int]]] = {}
-        self._failed: dict[int, set[int]] = {}  # kept after the refusal, because the client may not get it, and ask again
+        self._clock = clock
+        self._losses: list[_Loss] = []
+        self._refused: dict[int, set[int]] = {}  # seqs by session, because a client may miss the refusal, and ask again
 
     def writers(self, stream: Stream, request: meta_pb2.Request) -> Writers:
-        """Find and record the sessions for which a rename must wait."""
-        if request.seq in self._failed.get(stream.session, ()) or not (tops := self._directories(stream.session, request)):
+        """Find the sessions for which a rename must wait."""
+        table, trees = self._table, _Trees(self._txn, stream.session, request)
+        if not trees.tops:
             return NOBODY
-        leaseholders = [session for session in self._table.leaseholders_in(stream.volume, tops) if session != stream.session]
-        claimants = [session for session in self._table.claims.sessions_in(stream.volume, tops) if session != stream.session]
-        self._awaited.setdefault(stream.session, {})[request.seq] = {*leaseholders, *claimants}
-        return Writers(leaseholders, claimants)
+        leaseholders = set(table.leaseholders(stream.volume)) - {stream.session}
+        claimants = set(table.claims.sessions_in(stream.volume)) - {stream.session}
+        return Writers(
+            [session for session in sorted(leaseholders) if any(trees.among(table.directories_of(session)))],
+            [session for session in sorted(claimants) if any(trees.among(table.claims.of_session(session)))],
+        )
 
-    def _directories(self, session: int, request: meta_pb2.Request) -> list[int]:
-        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
-            if machine.find_result(self._txn, session, request.seq) is None:  # or it is resent, and only fetches its result
-                inodes = [entry.ino for entry in footprint.entries(self._txn, "rename", request.rename)]
-                return [inode.ino for inode in footprint.find_all(self._txn, inodes) if inode.is_dir]
-        return []
-
-    def refusal(self, session: int, seq: int) -> FsError | None:
+    def refusal(self, stream: Stream, request: meta_pb2.Request) -> FsError | None:
         """Return the error for a rename whose wait is over, or None if it may be logged."""
-        self._awaited.get(session, {}).pop(seq, None)
-        return FsError(errno.EIO, _INCOMPLETE) if seq in self._failed.get(session, ()) else None
+        if losses := [loss for loss in self._losses if loss.volume == stream.volume]:
+            trees = _Trees(self._txn, stream.session, request)
+            for loss in losses:
+                if incomplete := set(trees.among(loss.directories)):
+                    loss.directories -= incomplete
+                    self._refused.setdefault(stream.session, set()).add(request.seq)
+        return FsError(errno.EIO, _INCOMPLETE) if request.seq in self._refused.get(stream.session, ()) else None
 
-    def drop_session(self, session: int) -> None:
-        """Fail the renames that wait for a session that ends. Call this while the table still has its leases and claims."""
-        self._awaited.pop(session, None)
-        self._failed.pop(session, None)
-        if not (self._table.count(session) or self._table.claims.of_session(session)):
-            return
-        for requester, renames in self._awaited.items():
-            for seq in [seq for seq, writers in renames.items() if session in writers]:
-                self._failed.setdefault(requester, set()).add(seq)
+    def drop_session(self, session: int, volume: int) -> None:
+        """Record the end of a session. Call this while the table still has its leases and claims."""
+        self._refused.pop(session, None)
+        if directories := {*self._table.directories_of(session), *self._table.claims.of_session(session)}:
+            self._losses.append(_Loss(volume, directories, self._clock() + LOSS_KEPT_S))
+
+    def forget_old_losses(self) -> None:
+        now_s = self._clock()
+        for loss in self._losses:
+            if self._table.claims.any_in(loss.volume):  # the publisher may be waiting for another lost mount
+                loss.until_s = now_s + LOSS_KEPT_S
+        self._losses = [loss for loss in self._losses if now_s < loss.until_s]

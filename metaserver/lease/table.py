@@ -160,6 +160,9 @@ class LeaseTable:
         """How many directories the session holds."""
         return len(self._held.get(session, ()))
 
+    def directories_of(self, session: int) -> Collection[int]:
+        return self._held.get(session, ())
+
     def holds(self, session: int, ino: int) -> bool:
         return ino in self._held.get(session, ())
 

@@ -73,11 +73,13 @@ class Demand:
         history.changes += 1
         history.removals = history.removals + 1 if is_removal else 0
         may_ask_early = history.needed == CHANGES_MIN
+        may_be_in_tree = is_removal and self._tree_directories > 0 and now_s < self._tree_until_s
         if not self.bulk.covers(ino):
             history.changes = min(history.changes, history.removals)
-            # A job that removes its previous checkpoint must not claim the directory of all checkpoints.
+            # A job that removes its previous checkpoint, and then its marker, must not claim the directory of all checkpoints.
             may_ask_early &= history.removals > int(loses_subdirectory)
-        if may_ask_early and is_removal and self._tree_directories and now_s < self._tree_until_s:
+            may_be_in_tree &= history.removals == 1
+        if may_ask_early and may_be_in_tree:
             self._tree_directories -= 1
             entries_max = _ANY_SIZE
         elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):

@@ -87,7 +87,10 @@ class Peer:
         await self.write(frame.SerializeToString())
 
     async def send_requests(self, *requests: meta_pb2.Request, **frame: Any) -> None:
-        """Send requests in one frame, without waiting for their answers."""
+        """Send requests in one frame, without waiting for their answers. Each mkdir asks for a lease, as in bulk work."""
+        for request in requests:
+            if request.HasField("mkdir") and not request.at_ns:
+                request.mkdir.claims = True
         await self.send(meta_pb2.ClientFrame(requests=[request.SerializeToString() for request in requests], **frame))
 
     async def until(self, condition: Callable[[], Any]) -> None:

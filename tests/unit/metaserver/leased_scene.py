@@ -16,7 +16,7 @@ from tests.unit.metaserver.mount_peer import MountPeer
 class Mount(MountPeer):
     async def mkdir(self, name: bytes, parent: int = 0, **request: Any) -> tuple[int, bool]:
         """Create a directory. Return its inode number, and whether a lease was granted."""
-        response = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755, claims=True), **request)
+        response = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
         return ino_of(response), response.HasField("lease")
 
 

@@ -145,4 +145,5 @@ def test_removing_the_previous_checkpoint_does_not_claim_the_directory_of_all_ch
     assert any(mount.remove(2) for _ in range(10))
     mount.demand.removed(2)
     assert not mount.remove(TOP, is_rmdir=True)
+    assert not mount.remove(TOP)  # its marker
     assert not any(mount.demand.count(TOP, saves_lease=True, is_removal=False) for _ in range(10))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 from collections.abc import AsyncIterator
@@ -12,6 +13,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease import bulk_work
+from keelfs.metaserver.lease import directory_renames
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
@@ -123,6 +125,31 @@ async def test_the_rename_of_a_directory_fails_if_a_mount_that_wrote_below_it_is
             await publishing
     await publishing
     assert is_lost or b"last" in both.at_server("ckpt/step/ranks/1")
+
+
+@pytest.mark.parametrize("is_recent", [True, False])
+async def test_the_rename_of_a_directory_also_fails_shortly_after_the_loss_of_a_writer(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, is_recent: bool
+) -> None:
+    """The publisher first writes an index, which waits until the writer's session has expired."""
+    monkeypatch.setattr(directory_renames, "LOSS_KEPT_S", 3600 * is_recent)
+    await unpack(both.one, "ckpt/tmp")
+    async with both.away():
+        await both.one.write("ckpt/tmp/last", PACKED)
+        indexing = asyncio.ensure_future(both.two.write("ckpt/tmp/index"))
+        await both.expire()
+        await indexing
+        await both.two.rename("ckpt/tmp/ranks", "ckpt/elsewhere")
+        both.harness.server.leader_state.leasing.admission.renames.forget_old_losses()
+        with pytest.raises(FsError, match="files may be missing") if is_recent else contextlib.nullcontext():
+            await both.two.rename("ckpt/tmp", "ckpt/step")
+
+
+async def test_a_claim_on_a_removed_directory_blocks_no_rename(both: Scene) -> None:
+    sessions = both.harness.server.leader_state.sessions
+    session = sessions.get(both.one.meta.session_id)
+    both.harness.server.leader_state.leases.claims.unsettle(session.id, session.volume, [1 << 30])  # as after a failover
+    await both.two.rename("ckpt/tmp", "ckpt/step")
 
 
 async def test_a_mount_that_unmounts_after_its_last_file_is_not_lost(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
