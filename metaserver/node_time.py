@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -23,6 +24,16 @@ from keelfs.base.time_of_day import JUMP_NS, following
 _log = get_logger(__name__)
 
 DOUBT_NS: Final = 3600 * 10**9
+_APPLIED_MAX: Final = 600
+_AFTER_ELECTION_S: Final = 10.0  # a new leader serves its returning clients first
+
+
+def first_pause_s(interval_s: float, uptime_s: float) -> float:
+    """Return how long a new leader waits before the first round of a periodic task.
+
+    The time as a follower counts. Otherwise the task would never run while leaders change more often than `interval_s`.
+    """
+    return max(interval_s - uptime_s, min(interval_s, _AFTER_ELECTION_S))
 
 
 class NodeTime:
@@ -44,6 +55,16 @@ class NodeTime:
         self._steady_ahead_ns: int | None = None
         self._ahead_ns = self._former_ahead_ns = clock_ns() - monotonic_ns()
         self._jump_ns = self._doubt_ends_ns = 0
+        self._started_ns = monotonic_ns()
+        self._applied: deque[tuple[int, int]] = deque(maxlen=_APPLIED_MAX)  # monotonic times, and `logged_ns` by then
+
+    def uptime_s(self) -> float:
+        return (self._monotonic_ns() - self._started_ns) / 1e9
+
+    def applied_ago(self) -> list[tuple[float, int]]:
+        """Return pairs of an age in seconds, and the steady time of the last applied entry then, oldest first."""
+        now_ns = self._monotonic_ns()
+        return [((now_ns - at_ns) / 1e9, logged_ns) for at_ns, logged_ns in self._applied]
 
     def steady_ns(self) -> int:
         """Return the steady time.
@@ -92,6 +113,9 @@ class NodeTime:
         while True:
             self.steady_ns()
             self._watch_clock()
+            logged_ns = self._logged_ns()
+            if not self._applied or self._applied[-1][1] != logged_ns:
+                self._applied.append((self._monotonic_ns(), logged_ns))
             await asyncio.sleep(1.0)
 
     def jump_s(self) -> int:

@@ -114,6 +114,7 @@ class Item(_message.Message):
     RECEIVE_VOLUME_FIELD_NUMBER: _builtins.int
     RAISE_NUMBERS_FIELD_NUMBER: _builtins.int
     EXPIRE_RECEIPTS_FIELD_NUMBER: _builtins.int
+    NOTE_SESSION_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session, or 0 for the service itself."""
     seq: _builtins.int
@@ -296,6 +297,10 @@ class Item(_message.Message):
     def expire_receipts(self) -> Global___ExpireReceipts:
         """Deletes expired receipts."""
 
+    @_builtins.property
+    def note_session(self) -> Global___NoteSession:
+        """Records a session's timers for the next leader."""
+
     def __init__(
         self,
         *,
@@ -347,12 +352,13 @@ class Item(_message.Message):
         receive_volume: Global___ReceiveVolume | None = ...,
         raise_numbers: Global___RaiseNumbers | None = ...,
         expire_receipts: Global___ExpireReceipts | None = ...,
+        note_session: Global___NoteSession | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts", "note_session"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -433,6 +439,36 @@ class CloseSession(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CloseSession: _TypeAlias = CloseSession  # noqa: Y015
+
+@_typing.final
+class NoteSession(_message.Message):
+    """Records a session's timers for the next leader."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    SILENT_MS_FIELD_NUMBER: _builtins.int
+    BLOCKING_MS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The session."""
+    silent_ms: _builtins.int
+    """How long leaders have not heard from its client."""
+    blocking_ms: _builtins.int
+    """How long its claims have blocked the changes of others."""
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        silent_ms: _builtins.int = ...,
+        blocking_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocking_ms", b"blocking_ms", "session", b"session", "silent_ms", b"silent_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteSession: _TypeAlias = NoteSession  # noqa: Y015
 
 @_typing.final
 class SetClaims(_message.Message):

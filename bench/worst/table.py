@@ -612,5 +612,6 @@ WITHOUT_ROW: Final = {
     "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
     "it only waits for the store": ("Admin.FlushBackups",),
     "a receipt has a bounded size, and a step deletes 500 of them": ("settle", "ExpireReceipts"),
+    "it rewrites one record of a bounded size": ("NoteSession",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

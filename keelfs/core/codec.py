@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSettings, Usage, Volume, inode_from
+from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, SessionTimers, StateSettings, Usage, Volume, inode_from
 from keelfs.core.result import Result
 
 VERSION: Final = 1
@@ -543,6 +543,7 @@ def account_fields(value: bytes) -> AccountFields:
 
 
 _SESSION: Final = struct.Struct(">BIQq?HH")
+_SESSION_TIMERS: Final = struct.Struct(">IIq")
 _VOLUME: Final = struct.Struct(">BBQqHI")
 _DESTROYED: Final = 1
 _LOADING: Final = 2
@@ -554,11 +555,13 @@ _LOAD_ORIGIN: Final = struct.Struct(">HH")
 def encode_session(session: SessionRecord) -> bytes:
     """Encode a session without its number, which is in the key, and without `acked_seq`, which has its own key.
 
-    The byte 0xff, which never occurs in UTF-8, separates the client's name from the identity.
+    The byte 0xff, which never occurs in UTF-8, separates the client's name from the identity. The timers come last, and only
+    if one is set.
     """
     client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
     fixed = session.volume, session.root, session.opened_index, session.stateless
-    return _SESSION.pack(VERSION, *fixed, len(session.secret), len(client)) + session.secret + client
+    timers = _SESSION_TIMERS.pack(*session.timers) if any(session.timers) else b""
+    return _SESSION.pack(VERSION, *fixed, len(session.secret), len(client)) + session.secret + client + timers
 
 
 def root_of_session(value: bytes) -> tuple[int, int]:
@@ -567,10 +570,14 @@ def root_of_session(value: bytes) -> tuple[int, int]:
 
 
 def decode_session(number: int, value: bytes, acked_seq: int) -> SessionRecord:
+    timers = SessionTimers()
+    end = _SESSION.size + sum(_SESSION.unpack_from(value)[-2:]) if len(value) >= _SESSION.size else len(value)
+    if len(value) == end + _SESSION_TIMERS.size and any(value[end:]):
+        value, timers = value[:end], SessionTimers._make(_SESSION_TIMERS.unpack_from(value, end))
     (volume, root, opened_index, stateless), (secret, names) = _unpack_with_strings(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")
     return SessionRecord(
-        number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity), stateless=bool(stateless)
+        number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity), 0, bool(stateless), timers
     )
 
 

@@ -59,6 +59,7 @@ from keelfs.core.result import Granted as Granted
 from keelfs.core.result import Result as Result
 from keelfs.core.session_entry import CloseSession as CloseSession
 from keelfs.core.session_entry import ExpireReceipts as ExpireReceipts
+from keelfs.core.session_entry import NoteSession as NoteSession
 from keelfs.core.session_entry import OpenSession as OpenSession
 from keelfs.core.session_entry import SetClaims as SetClaims
 from keelfs.core.session_entry import Settle as Settle

@@ -153,6 +153,20 @@ class Extent(NamedTuple):
     inline: bool  # the slice's data is stored in the metadata
 
 
+class SessionTimers(NamedTuple):
+    """The timers of a session, which must outlast a leader.
+
+    The durations count only time in which there was a leader, so they are not differences of steady times.
+    """
+
+    silent_ms: int = 0  # how long leaders have not heard from its client
+    blocking_ms: int = 0  # how long its claims have blocked the changes of others
+    dormant_ns: int = 0  # the steady time at which it became dormant, or 0
+
+
+NO_TIMERS: Final = SessionTimers()
+
+
 class SessionRecord(NamedTuple):
     """A client's session. Its results up to `acked_seq` have been deleted, and must not be requested again."""
 
@@ -166,6 +180,7 @@ class SessionRecord(NamedTuple):
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
     dormant: int = 0  # 0 if the session is open; otherwise 1 + the number of its results, or CLOSING
     stateless: bool = False  # its client caches and holds nothing, and never resumes it
+    timers: SessionTimers = NO_TIMERS
 
 
 class Volume(NamedTuple):

@@ -30,6 +30,16 @@ class CloseSession(Op):
     keep: bool = False  # the session becomes dormant
 
 
+@operation("note_session", "ops.session.note_session", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=False, since=10, volume="of_session", sent=None)  # fmt: skip
+class NoteSession(Op):
+    """Record a session's timers, so that the next leader does not start them again (SessionTimers)."""
+
+    session: int
+    silent_ms: int
+    blocking_ms: int
+
+
 @operation("set_claims", "lock.claims.set_claims", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume="of_session", sent=None)  # fmt: skip
 class SetClaims(Op):

@@ -72,7 +72,7 @@ def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
     return _first(of_key(txn, keys.pending_deletion(number)) for number in op.slices)
 
 
-def of_session(txn: ReadTxn, op: ops.CloseSession | ops.SetClaims) -> int:
+def of_session(txn: ReadTxn, op: ops.CloseSession | ops.NoteSession | ops.SetClaims) -> int:
     return _of_session(txn, op.session)
 
 

@@ -31,7 +31,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.schedule_rule import has_expired, plan
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.node_time import NodeTime
+from keelfs.metaserver.node_time import NodeTime, first_pause_s
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
 
@@ -70,11 +70,12 @@ class Schedules:
         self.overdue: dict[int, dict[int, Overdue]] = {}
         self._rounds = 0
 
-    async def run(self) -> None:
+    async def run(self, uptime_s: float = 0.0) -> None:
         """Execute the schedules until cancelled."""
+        await asyncio.sleep(first_pause_s(INTERVAL_S, uptime_s))
         while True:
-            await asyncio.sleep(INTERVAL_S)
             await self.round()
+            await asyncio.sleep(INTERVAL_S)
 
     async def round(self) -> None:
         """Run one round of the schedules, and delete expired undo snapshots. Log one warning per volume with failures."""

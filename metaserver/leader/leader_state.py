@@ -6,8 +6,8 @@
     background   orphans, the trash, clones, deletes                      background_work.py
     moving       the volumes that leave this Raft group or arrive         moving.py
 
-The leader keeps all of it in memory and builds it from the state when it is elected. As after a restart, clients have a full
-time-to-live to reconnect and report their open files; no orphans are reaped before that.
+The leader keeps all of it in memory and builds it from the state when it is elected. No orphans are reaped until the clients
+have reconnected and reported their open files, or their sessions have expired.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.core import reads
-from keelfs.core.cluster import succession
+from keelfs.core.cluster import formats, succession
 from keelfs.core.entry import Item
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.schedules import Overdue
@@ -165,7 +165,7 @@ class LeaderState(ElectedState, WriteConditions):
         store, tasks = self._resources.store, self._tasks
         self.background.orphans.load(reads.orphans(store))
         sessions = list(reads.sessions(store))
-        self.sessions.load(sessions)
+        self.sessions.load(sessions, self._resources.time.steady_ns())
         self.leases.load([session for session in sessions if not session.dormant])
         self.stores.load()
         self.background.start(tasks, self._objects)
@@ -209,6 +209,9 @@ class LeaderState(ElectedState, WriteConditions):
 
     def majority_agrees(self, index: int) -> bool:
         return self._resources.replicator.shared_index() >= index
+
+    def keeps_timers(self) -> bool:
+        return formats.of_state(self._resources.store) >= formats.SESSION_TIMERS
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)

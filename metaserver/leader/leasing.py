@@ -129,11 +129,23 @@ class Leasing:
         Silent sessions need no eviction, because they expire by themselves.
         """
         claims = self._leases.claims
+        self._update_blocking_times()
         for session in filter(None, map(self._sessions.get, claims.sessions())):
-            is_overdue = claims.blocking_s(session.id) > 2 * self._sessions.ttl_s and not session.is_returning
+            is_blocking = claims.blocking_s(session.id) > 0 and not session.is_returning
+            is_overdue = is_blocking and session.timers.blocking_s > 2 * self._sessions.ttl_s
             if is_overdue or len(claims.of_session(session.id)) > 2 * HELD_MAX:
                 _log.warning("evicting a mount that does not write its changes back", session=session.id, client=session.client)
                 await self._sessions.close(session, expired=True)
+
+    def _update_blocking_times(self) -> None:
+        """Add the time that each session has blocked others under this leader to that under earlier leaders."""
+        claims = self._leases.claims
+        for session in self._sessions:
+            timers = session.timers
+            if claims.of_session(session.id):
+                timers.blocking_s = timers.blocked_before_s + claims.blocking_s(session.id)
+            elif timers.blocking_s:
+                timers.blocking_s = timers.blocked_before_s = 0.0
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether the leader will accept every change in the volume, so that a mount may safely report success locally."""

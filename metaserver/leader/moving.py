@@ -49,6 +49,7 @@ class Moving:
         self._txn = store = resources.store
         self._serving = serving
         self._tasks = tasks
+        self._steady_ns = resources.time.steady_ns
         self._calls = catalog.calls
         self._source = MoveSource(
             store,
@@ -123,5 +124,5 @@ class Moving:
         serving.tables.reservations.forget_limits(volume)
         serving.stores.reload(volume)
         serving.background.begin_grace(volume)
-        serving.tables.sessions.load(sessions)
+        serving.tables.sessions.load(sessions, self._steady_ns())
         serving.tables.leases.load([session for session in sessions if not session.dormant])

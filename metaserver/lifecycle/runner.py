@@ -27,6 +27,7 @@ from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
 from keelfs.metaserver.lifecycle.mover import Mover, require_writable
 from keelfs.metaserver.lifecycle.report import PassReport, note_damage
+from keelfs.metaserver.node_time import first_pause_s
 from keelfs.metaserver.resources import ServerResources
 from keelfs.raft.errors import NotLeader, ReplicationError
 
@@ -64,12 +65,13 @@ class PolicyRunner:
         self.reports: Final = defaultdict[int, dict[int, PassReport]](dict)
         self.running: Final = set[int]()
 
-    async def run(self) -> None:
+    async def run(self, uptime_s: float = 0.0) -> None:
         """Run the jobs when they are due, until cancelled."""
         try:
+            await asyncio.sleep(first_pause_s(SCAN_INTERVAL_S, uptime_s))
             while True:
-                await asyncio.sleep(SCAN_INTERVAL_S)
                 await self.start_due()
+                await asyncio.sleep(SCAN_INTERVAL_S)
         finally:
             self._has_ended = True
             await cancel_all(self._jobs.values())

@@ -366,6 +366,7 @@ class Attachments:
             session.fenced = True
             await self._sessions.close(session, expired=True)
             raise AttachRefused(_GONE_BACK)
+        await self._sessions.withdraw_silence(session)
         open_inodes = await listed_files.valid_open_inodes(self._txn, session, guard, attach.open_inodes, share)
         # Checking the list has yielded to other tasks. Meanwhile the session may have ended, or another stream may have resumed
         # it under a grant for another directory, so the list may no longer be valid.

@@ -6,7 +6,7 @@ that another client can take over when one dies. Deleting objects twice is harml
 
 A slice becomes *due* only after `delay_s`, because a reader may just have received a reference to it. The delay is measured on
 this node's monotonic clock, from when the node applied the entry. So this module keeps a map from the log's timestamps to that
-clock, and assigns nothing in the first `delay_s` of a leadership.
+clock. It begins with what the node has applied as a follower, so that an election does not start the delay again.
 
 Each call of `announce` scans the next part of the queue. This *survey* finds a volume's slices even behind many slices of other
 volumes, and counts each volume's backlog. No quota counts queued slices, so a volume with a capacity refuses new data while its
@@ -79,13 +79,17 @@ class DeleteQueue(Protocol):
 
 
 class Deletes:
-    """The table of assignments. `clock` returns monotonic seconds."""
+    """The table of assignments. `clock` returns monotonic seconds, and `applied_ago` comes from NodeTime."""
 
-    def __init__(self, queue: DeleteQueue, clock: Callable[[], float], *, delay_s: float) -> None:
+    def __init__(
+        self, queue: DeleteQueue, clock: Callable[[], float], *, delay_s: float, applied_ago: Iterable[tuple[float, int]] = ()
+    ) -> None:
         self._queue = queue
         self._clock = clock
         self._delay_s = delay_s
-        self._points = deque([_Point(clock(), queue.log_ns())])
+        now = _Point(clock(), queue.log_ns())
+        earlier = [_Point(now.at_s - age_s, log_ns) for age_s, log_ns in applied_ago if log_ns <= now.log_ns]
+        self._points = deque([*earlier, now])
         self._assignments: OrderedDict[int, _Assignment] = OrderedDict()  # by slice, in order of expiry
         self._assigned_counts: dict[tuple[str, int], Counter[int]] = {}  # by owner and session
         self._last_notified: dict[int, int] = {}  # volume -> session

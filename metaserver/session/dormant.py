@@ -1,7 +1,7 @@
 """The dormant sessions: those that have expired, and whose clients may still come back with unsent changes.
 
 The state keeps what those changes need (core/ops/session.py). This table decides when to close such a session for good: after
-KEPT_S under this leader, or when the total weight of all dormant sessions exceeds WEIGHT_MAX. In that case the heaviest
+KEPT_S of steady time, or when the total weight of all dormant sessions exceeds WEIGHT_MAX. In that case the heaviest
 identity loses a session, so a tenant cannot evict the sessions of others. Within that identity, the heaviest mounted directory
 loses its oldest session.
 """

@@ -2,7 +2,7 @@
 
 The state (core/ops) decides which sessions exist. This table adds what only the leader needs: the current stream, the time of
 the last frame, the acknowledged seq. A session is closed by an operation in the log, so nothing that its client sends later
-takes effect. When this node becomes leader, every session has a full time-to-live to reconnect. The table is updated from
+takes effect. A new leader continues a session's silence where the last one left off (timers.py). The table is updated from
 applied entries (`handlers`), so it is correct even if the caller that requested a change is gone.
 
 A session that expires leaves this table. It becomes dormant (dormant.py), unless it was never used, is being closed by force
@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.base.shares import leaves_reserve
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, SessionRecord
@@ -40,6 +41,8 @@ from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.session.timers import NOTE_S, CarriedTimers, is_missed
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import Attach, End, Notification, SessionExpired
 from keelfs.protos.session_limits import CROWD, RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
@@ -99,6 +102,7 @@ class LiveSession:
         "secret",
         "slow_recall",
         "stream",
+        "timers",
         "used",
         "volume",
     )
@@ -120,7 +124,8 @@ class LiveSession:
         self.process = self.search = 0
         self.pid_namespace = 0  # from that Attach
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
-        self.last_contact_s = last_contact_s
+        self.last_contact_s = last_contact_s  # or when this leader loaded it
+        self.timers = CarriedTimers(record.timers)
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.is_unlisted = awaited  # its open files are unknown until its client confirms an attach at this leader
         self.first_attach_s = math.inf  # when it first attached at this leader
@@ -177,6 +182,10 @@ class SessionOwner:
         """Whether the client would lose anything if the session were closed."""
         return True
 
+    def keeps_timers(self) -> bool:
+        """Whether the state can keep the timers of sessions for the next leader."""
+        return False
+
     def on_woken(self, number: int) -> None:
         """Called when a dormant session is open again."""
 
@@ -216,18 +225,17 @@ class Sessions:
         self._owner = owner
         self.dormant: Final = DormantSessions()
 
-    def load(self, records: Iterable[SessionRecord]) -> None:
+    def load(self, records: Iterable[SessionRecord], steady_ns: int = 0) -> None:
         """Load sessions from the state: all at the start of a leadership, or those of a volume that a move has unfrozen."""
         now = self._clock()
-        for record in records:
+        for record in sorted(records, key=lambda record: record.timers.dormant_ns or math.inf):
             if record.dormant:
-                self.dormant.add(record, now)
+                self.dormant.add(record, now - max(steady_ns - (record.timers.dormant_ns or steady_ns), 0) / 1e9)
             elif record.stateless:  # its client will not come back, so nothing waits for it, and the next sweep closes it
                 self._add(session := LiveSession(record, now - self.ttl_s, awaited=False))
                 session.used = True
             else:
-                # The time of the last contact is not replicated, so the session gets a full time to live. Its open files are
-                # not replicated either, so orphans must not be freed until its client has listed them.
+                # Its open files are not replicated, so orphans must not be freed until its client has listed them.
                 self._add(session := LiveSession(record, now, awaited=True))
                 self._awaited += 1
                 self._unlisted.add(session)
@@ -270,7 +278,8 @@ class Sessions:
         return self._live.get(self._by_secret.get(secret, 0))
 
     def silent_s(self, session: LiveSession) -> float:
-        return self._clock() - session.last_contact_s
+        """Return how long this leader and earlier ones have not heard from the session."""
+        return self._clock() - session.last_contact_s + session.timers.silent_before_s
 
     def cut_off(self, session: LiveSession) -> None:
         """Restart a session's time to live after its proxy's link has closed.
@@ -278,14 +287,19 @@ class Sessions:
         The last heartbeat that reached the leader may be old, so the session could otherwise expire before its client attaches
         again.
         """
-        session.last_contact_s = self._clock()
+        session.last_contact_s, session.timers.silent_before_s = self._clock(), 0.0
         session.is_returning = True
         session.is_vouched = False
 
     def record_contact(self, session: LiveSession) -> None:
         """Record that the client has sent a frame after attaching."""
         session.used = True
-        session.last_contact_s = self._clock()
+        session.last_contact_s, session.timers.silent_before_s = self._clock(), 0.0
+
+    async def withdraw_silence(self, session: LiveSession) -> None:
+        """Keep the next leader from continuing a silence that has ended. Call this after `resume`."""
+        if session.timers.may_have_silence_noted:
+            await self._note(session)
 
     async def open(
         self,
@@ -458,18 +472,28 @@ class Sessions:
 
     async def run(self) -> None:
         """Expire sessions until cancelled."""
-        interval_s = min(max(self.ttl_s / 8, 0.05), 5.0)
-        while True:
-            before_s = self._clock()
-            await asyncio.sleep(interval_s)
-            late_s = self._clock() - before_s - interval_s
-            # This process could not read heartbeats while it was stopped. Counting that time would expire healthy sessions.
-            if late_s > interval_s:
-                _log.warning(
-                    "the server was suspended or had too little CPU time; sessions are extended", seconds=round(late_s, 1)
-                )
-                self.extend_deadlines(late_s)
-            await self.sweep()
+        interval_s = min(max(self.ttl_s / 8, 0.05), NOTE_S)
+        async with BackgroundTasks() as noting:
+            while True:
+                before_s = self._clock()
+                await asyncio.sleep(interval_s)
+                late_s = self._clock() - before_s - interval_s
+                # This process could not read heartbeats while it was stopped. Counting that time would expire healthy sessions.
+                if late_s > interval_s:
+                    _log.warning(
+                        "the server was suspended or had too little CPU time; sessions are extended", seconds=round(late_s, 1)
+                    )
+                    self.extend_deadlines(late_s)
+                # Do not wait for the notes, because a suspension during that wait would go unnoticed.
+                if not noting.is_busy:
+                    noting.start(self.note_timers())
+                await self.sweep()
+
+    async def note_timers(self) -> None:
+        """Log the timers that have changed, for the next leader."""
+        # In a storm, notes would add to the work for which the silent sessions are waiting.
+        if self._owner.keeps_timers() and not self.is_reconnect_storm:
+            await asyncio.gather(*[self._note(session) for session in self._live.values() if self._due_note(session)])
 
     def extend_deadlines(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
@@ -485,9 +509,9 @@ class Sessions:
         for session in [session for session in self._unlisted if self._is_overdue(session, session.first_attach_s)]:
             # Otherwise a client that never confirms its attach would keep all orphans from being freed.
             self.mark_files_listed(session)
-        for session in [live for live in self._live.values() if live.last_contact_s < horizon_s]:
+        for session in [live for live in self._live.values() if live.last_contact_s - live.timers.silent_before_s < horizon_s]:
             # Each close waits for the log, so the client may have been in contact since the list was built.
-            if session.closing or not self._is_overdue(session, session.last_contact_s):
+            if session.closing or not self._has_expired(session):
                 continue
             try:
                 await self.close(session, expired=True)
@@ -520,6 +544,27 @@ class Sessions:
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)
         return record is not None and record.secret in self._slots.opening
+
+    def _due_note(self, session: LiveSession) -> ops.NoteSession | None:
+        if session.closing or session.is_stateless:
+            return None
+        silent_s = self.silent_s(session)
+        is_unusual = not session.is_vouched and is_missed(session.stream, silent_s)
+        return session.timers.due_note(session.id, silent_s, is_missed=is_unusual)
+
+    async def _note(self, session: LiveSession) -> None:
+        """Log the session's timers if they have changed. After a failure, such as a full disk, the next sweep tries again."""
+        if (note := self._due_note(session)) is None:
+            return
+        session.timers.noted = None
+        with contextlib.suppress(ReplicationError):
+            if not (await self._writes.call(note)).errno:
+                session.timers.noted = note.silent_ms, note.blocking_ms
+
+    def _has_expired(self, session: LiveSession) -> bool:
+        # A client needs a moment to find a new leader, so less of the earlier silence counts in the first lease period.
+        finding_s = max(session.last_contact_s + LEASE_S - self._clock(), 0)
+        return self._is_overdue(session, session.last_contact_s - max(session.timers.silent_before_s - finding_s, 0))
 
     def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()

@@ -176,6 +176,7 @@ def _locks(log: Recorder, mount: Session) -> None:
     mount.send(set_lock=lock | {"wait": True, "first": 500, "last": 600})
     mount.send(cancel_lock={"seq": mount.seq})
     mount.send(set_lock=lock | {"wait": True})
+    log.serve(ops.NoteSession(other.id, 58_000, 3000))
     log.serve(ops.CloseSession(other.id, True, True))
     log.serve(ops.CloseSession(other.id, False))
 

@@ -24,6 +24,8 @@ OLDEST: Final = codec.FORMAT_VERSION
 NEWEST: Final = 10
 #: From this format on, a name keeps its cookie when a rename gives it another inode.
 STABLE_COOKIES: Final = 10
+#: From this format on, the record of a session has its timers.
+SESSION_TIMERS: Final = 10
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
 LEASED: Final = STABLE_COOKIES
 

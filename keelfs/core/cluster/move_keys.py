@@ -113,6 +113,14 @@ def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:
     return catalog.encode(snapshot._replace(steady_ns=snapshot.steady_ns + shift_ns))
 
 
+def _session(_: Volume, value: bytes, shift_ns: int) -> bytes:
+    session = codec.decode_session(0, value, 0)
+    if not session.timers.dormant_ns:
+        return value
+    timers = session.timers._replace(dormant_ns=max(_shift_time(session.timers.dormant_ns, shift_ns), 1))
+    return codec.encode_session(session._replace(timers=timers))
+
+
 def _receipt_generation(_: Volume, value: bytes, shift_ns: int) -> bytes:
     generation = receipts.decode_generation(value)
     return receipts.encode_generation(generation._replace(began_ns=_shift_time(generation.began_ns, shift_ns)))
@@ -126,6 +134,7 @@ _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.TREE: _account,
     keys.OWNER: _account,
     keys.SNAPSHOT: _snapshot,
+    keys.SESSION: _session,
     keys.RECEIPT_GENERATION: _receipt_generation,
     keys.CLOCK_STEPS: lambda _, value, shift_ns: clock.shifted(value, shift_ns),
 }

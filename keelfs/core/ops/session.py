@@ -9,15 +9,17 @@ A session's root may be in a snapshot.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from typing import Final
 
 from keelfs.core import codec, keys, numbers
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load, load_volume
-from keelfs.core.entry import CloseSession, OpenSession, Result
-from keelfs.core.errors import FsError
+from keelfs.core.entry import CloseSession, NoteSession, OpenSession, Result
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock import claims
-from keelfs.core.model import CLOSING, SessionRecord
+from keelfs.core.model import CLOSING, NO_TIMERS, SessionRecord, SessionTimers
 from keelfs.core.session_closing import close, forget
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
@@ -58,10 +60,34 @@ def _wake(txn: WriteTxn, number: int) -> Result:
     if codec.decode_acked(value).dormant == CLOSING:
         raise FsError(errno.EAGAIN, f"session {number} is expiring")
     txn.put(keys.session_acked(number), codec.encode_acked(*codec.decode_acked(value)._replace(dormant=0)))
+    _set_timers(txn, number, NO_TIMERS)
     return Result(first=number)
 
 
-def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
+def note_session(txn: WriteTxn, _ctx: Context, op: NoteSession) -> Result:
+    """Record the timers of an open session. Any other session is ignored, because a note can race with its end."""
+    if _is_open(txn, op.session):
+        _set_timers(txn, op.session, SessionTimers(op.silent_ms, op.blocking_ms))
+    return Result()
+
+
+def _is_open(txn: WriteTxn, number: int) -> bool:
+    with contextlib.suppress(CorruptState):
+        return (acked := txn.get(keys.session_acked(number))) is not None and not codec.decode_acked(acked).dormant
+    return False
+
+
+def _set_timers(txn: WriteTxn, number: int, timers: SessionTimers) -> None:
+    """Replace a session's timers, unless its record is gone or damaged. Damage must not keep a session from ending."""
+    value = txn.get(keys.session(number))
+    if value is None or formats.of_state(txn) < formats.SESSION_TIMERS:
+        return
+    with contextlib.suppress(CorruptState):
+        if (session := codec.decode_session(number, value, 0)).timers != timers:
+            txn.put(keys.session(number), codec.encode_session(session._replace(timers=timers)))
+
+
+def close_session(txn: WriteTxn, ctx: Context, op: CloseSession) -> Result:
     """Close a session, so that nothing it sends later is applied.
 
     Result: count (0 or 1), granted (the waiting requests that its locks had blocked). Closing a session that is not open is not
@@ -72,7 +98,11 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """
     if txn.get(keys.session(op.session)) is None:
         return Result()
-    return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])
+    becomes_dormant = op.keep and _is_open(txn, op.session)
+    granted = close(txn, op.session, keep=op.keep)[0]
+    if becomes_dormant:
+        _set_timers(txn, op.session, SessionTimers(dormant_ns=ctx.entry_ns))
+    return Result(count=1, granted=granted)
 
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:

@@ -32,7 +32,7 @@ SNAPSHOT_PREFIXES = b"awnjiyvx"
 #: Operations that change no key of a volume. A mirror's record only wraps other operations.
 CLUSTER_OPS = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore, e.MirrorSource),
-    *(e.SetClaims, e.Settle, e.ExpireReceipts),  # snapshots keep none of their keys
+    *(e.SetClaims, e.NoteSession, e.Settle, e.ExpireReceipts),  # snapshots keep none of their keys
     *(e.Fence, e.AddGrant, e.RevokeGrant, e.RevokeToken, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
     *(e.SetBackups, e.NoteRehearsal),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)

@@ -156,6 +156,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.ExpireReceipts, U32, U32),
     st.builds(ops.SetClaims, U64, st.tuples(U64), st.tuples(U64, U64)),
+    st.builds(ops.NoteSession, U64, U32, U32),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
     st.just(ops.RaiseFormat(formats.NEWEST)),

@@ -26,6 +26,7 @@ HOUSEKEEPING = {
     "note_reads",
     "reap",
     "set_claims",
+    "note_session",
     "settle",
     "expire_receipts",
     "recharge",
