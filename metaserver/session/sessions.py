@@ -562,9 +562,11 @@ class Sessions:
                 session.timers.noted = note.silent_ms, note.blocking_ms
 
     def _has_expired(self, session: LiveSession) -> bool:
-        # A client needs a moment to find a new leader, so less of the earlier silence counts in the first lease period.
-        finding_s = max(session.last_contact_s + LEASE_S - self._clock(), 0)
-        return self._is_overdue(session, session.last_contact_s - max(session.timers.silent_before_s - finding_s, 0))
+        before_s = session.timers.silent_before_s
+        # A client gets one lease period to find a new leader, unless earlier leaders have granted that much already.
+        if self._clock() < session.last_contact_s + LEASE_S and before_s < self.ttl_s + LEASE_S:
+            before_s = 0.0
+        return self._is_overdue(session, session.last_contact_s - before_s)
 
     def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()

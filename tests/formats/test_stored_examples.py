@@ -13,6 +13,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from keelfs import __version__
 from keelfs.admin.backup.replay import _records
 from keelfs.core import keys
+from keelfs.core.entry import RaiseFormat
 from keelfs.core.operations import OPERATIONS
 from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica import log_format
@@ -68,7 +69,11 @@ def test_every_operation_succeeds_in_the_newest_backup() -> None:
     entries = [
         log_format.decode_entry(record.index, record.payload) for record in _records(segment, 0) if not any(record.errnos)
     ]
-    assert OPERATIONS.keys() - {entry.items[0].op.declared.kind for entry in entries} == set(), ADVICE
+    logged = [entry.items[0].op for entry in entries]
+    # An operation of a later format cannot be in that release's backup.
+    newest_format = max(op.format for op in logged if isinstance(op, RaiseFormat))
+    released = {kind for kind, op in OPERATIONS.items() if op.declared.since <= newest_format}
+    assert released - {op.declared.kind for op in logged} == set(), ADVICE
 
 
 def test_the_newest_example_backup_contains_every_kind_of_state_record() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from keelfs.core import codec, invariants, keys, machine, reads, volumes
 from keelfs.core import entry as e
-from keelfs.core.cluster import catalog, mirror, moves, succession
+from keelfs.core.cluster import catalog, formats, mirror, moves, succession
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.errors import CorruptState
@@ -368,6 +368,8 @@ async def test_a_move_adjusts_expiry_times_to_the_steady_time_of_the_target(ahea
     source, target = cluster.groups.values()
     source.now_ns = 100 * DAY_NS
     target.now_ns = 100 * DAY_NS + ahead_ns
+    for group in (source, target):
+        group.serve(e.RaiseFormat(formats.NEWEST))
     cluster.busy = False
     world = cluster.load.world
     world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, Limits(0, 0, 0, 1, 3600)))
@@ -376,7 +378,12 @@ async def test_a_move_adjusts_expiry_times_to_the_steady_time_of_the_target(ahea
         assert not world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, next(cluster.load.slices), 20, 0, 20),), 0, False)).errno
     world.do(e.SetAttr(world.resolve("truncated"), e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
     world.do(e.Unlink(world.root, b"removed", ROOT))
+    silent, dormant = (world.serve(e.OpenSession(world.volume, world.root, b"secret", "client")).first for _ in range(2))
+    world.serve(e.NoteSession(silent, 40_000, 0))
+    world.serve(e.CloseSession(dormant, True, True))
     await cluster.move()
+    timers = {session.session: session.timers for session in reads.sessions(target.txn)}
+    assert (timers[silent], timers[dormant]) == ((40_000, 0, 0), (0, 0, target.now_ns))
     assert not trash.expired_hours(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
     assert trash.expired_hours(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
     assert [deletion.queued_ns for deletion in reads.pending_deletions(target.txn)] == [target.now_ns]

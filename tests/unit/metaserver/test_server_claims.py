@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.core import keys, session_closing
+from keelfs.core import keys, reads, session_closing
 from keelfs.core.lock import claims
 from keelfs.metaserver.serving import changes
 from keelfs.protos import admin_pb2
@@ -120,6 +120,24 @@ async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
     monkeypatch.setattr(sessions, "_is_overdue", lambda *_: False)
     sessions.ttl_s = 0.01
     assert not (await blocked).errno
+
+
+async def test_the_next_leader_continues_the_time_for_which_a_holder_has_blocked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.session.sessions.NOTE_S", 0.05)
+    async with scene(tmp_path) as old:
+        number, store = old.holder.attached.session, old.harness.server.store
+        await old.holder.close()
+        assert (await old.rival.create(b"lock", old.leased)).errno == errno.EINPROGRESS
+        monkeypatch.setattr(old.table.claims, "blocking_s", lambda _: 119.9)
+        await until(lambda: (record := reads.session(store, number)) and record.timers.blocking_ms)
+    async with serving(tmp_path, volume=False) as harness:
+        blocked = await blocked_mkdir(harness, await mount(harness), old.leased, old.holder)
+        monkeypatch.setattr(harness.server.leader_state.sessions, "_is_overdue", lambda *_: False)
+        await resume(harness, old.holder, monkeypatch)
+        await until(blocked.done)
+        assert not blocked.result().errno
 
 
 async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> None:

@@ -222,3 +222,10 @@ async def test_the_leader_deletes_a_backlog_in_parallel_batches(monkeypatch):
     task = asyncio.create_task(Deleter(bench.store, deletes, bench.writes, bench.share, lambda _: stuck).run())
     await until(lambda: deletes.assigned == 1024)
     task.cancel()
+
+
+def test_an_election_does_not_start_the_delay_again():
+    queue = Queue(pending_deletion(1, at_s=960), pending_deletion(2, at_s=980))
+    applied_ago = [(40.0, 960 * 10**9), (20.0, 980 * 10**9)]
+    deletes = Deletes(queue, lambda: queue.now_s, delay_s=30.0, applied_ago=applied_ago)
+    assert numbers(deletes.assign(7, 1, 10)) == [1]

@@ -8,37 +8,17 @@ import pytest
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
-from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.sessions import EXTENSION_MAX_S, IDLE_S, RETURNING_S, AttachRefused, SessionOwner, Sessions
+from keelfs.metaserver.session.sessions import EXTENSION_MAX_S, IDLE_S, RETURNING_S, AttachRefused
 from keelfs.protos.meta_pb2 import Attach, End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.kit.servers.bare_stream import bare_stream
 from tests.unit.metaserver.instant_log import Bench
+from tests.unit.metaserver.session_bench import make_sessions, open_session
 
 
 async def make_volume_and_sessions(bench, **config):
     await bench.make_volume()
     return make_sessions(bench, **config)
-
-
-def make_sessions(bench, **config):
-    owner = SessionOwner()
-    vars(owner).update({name: config.pop(name) for name in list(config) if hasattr(owner, name)})
-    sessions = Sessions(
-        bench.writes,
-        lambda number: reads.session(bench.store, number),
-        bench.clock,
-        owner,
-        **({"ttl_s": 60.0, "sessions_max": 3} | config),
-    )
-    bench.state.observers = Observers(sessions)
-    return sessions
-
-
-async def open_session(bench, sessions, secret=b""):
-    live = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt", secret)
-    sessions.record_contact(live)
-    return live
 
 
 async def test_resuming_a_session_requires_its_secret_and_volume():
@@ -109,7 +89,7 @@ async def test_a_failed_session_close_is_retried():
     assert sessions.get(live.id) is None
 
 
-async def test_after_a_restart_every_session_has_a_full_ttl_to_reconnect():
+async def test_the_time_without_a_leader_does_not_count_as_silence():
     bench = Bench()
     before = await make_volume_and_sessions(bench)
     returning, absent = await open_session(bench, before), await open_session(bench, before)
