@@ -56,7 +56,9 @@ from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.detach import end_abandoned
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.session_files import SessionFile, SessionFiles
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import SnapshotCalls
 from keelfs.client.squash import Squash
@@ -114,6 +116,8 @@ OPTIONS: Final = {
     "nonempty": ("nonempty", True),
 }
 
+#: How long the start waits for the end of its predecessors' sessions. The Raft group of an attached volume may be down.
+_PREDECESSORS_S: Final = 5.0
 
 log = get_logger(__name__)
 
@@ -240,8 +244,7 @@ async def _serve_parts(
 ) -> FileSystem:
     """Start the parts, and serve until unmounted. `stack` shuts them down."""
     worker = config.worker
-    meta = await _connect(config, options)
-    keep_session(meta, config.access, stack)
+    meta = await _start_session(config, options, stack)
     # The URL led through a junction. Show the resolved URL as the mount's source in the mount table, because commands find the
     # volume there.
     if meta.url != config.url:
@@ -306,7 +309,37 @@ async def _serve_parts(
     async with serving as driver, _passthrough(config, meta, data, files, driver, operations):
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
+    if config.access.session_files is not None:
+        config.access.session_files.is_unmounted = True
     return files
+
+
+async def _start_session(
+    config: MountConfig, options: kernel_mount.MountOptions, stack: contextlib.AsyncExitStack
+) -> MetaClient:
+    """Open or resume the mount's session. A new mount also ends those of its dead predecessors."""
+    files = config.access.session_files
+    is_new = config.worker is None or not config.worker.continues
+    abandoned = files.abandoned() if files is not None and is_new else []
+    meta = await _connect(config, options)
+    keep_session(meta, config.access, stack)
+    if files is not None and abandoned:
+        await _end_predecessors(meta, files, abandoned, stack)
+    return meta
+
+
+async def _end_predecessors(
+    meta: MetaClient, files: SessionFiles, abandoned: list[SessionFile], stack: contextlib.AsyncExitStack
+) -> None:
+    """End the sessions that dead mounts have left in this place, so that their locks are free when this mount is ready."""
+    addresses = tuple(dict.fromkeys(filter(None, (meta.dialer.current, *meta.url.addresses, *meta.dialer.placement.nodes))))
+
+    async def end(file: SessionFile) -> None:
+        await end_abandoned(file, addresses, meta.dialer.access)
+        files.forget(file)
+
+    tasks = await stack.enter_async_context(BackgroundTasks())
+    await asyncio.wait([tasks.start(end(file)) for file in abandoned], timeout=_PREDECESSORS_S)
 
 
 def _device_of(driver: Driver, mountpoint: str | None) -> str | None:

@@ -40,6 +40,16 @@ def announced(fd: int) -> int | None:
     return max(int(pid), INVISIBLE)  # the owner of a lock from another machine is negative
 
 
+def is_announcer_running(fd: int) -> bool:
+    """Return whether a process has called `announce` on this file, and has neither exited nor begun to."""
+    if (pid := announced(fd)) is None:
+        return False
+    # A killed process keeps its locks while one of its threads waits for a mount. But it has released its memory.
+    with contextlib.suppress(OSError):
+        return bool(proc_path(pid, "cmdline").read_bytes())
+    return True
+
+
 def lock_holder(fd: int) -> int | None:
     """Return the process that holds a lock file. If it is not announced, as with 0.4.0, that is the number in the file."""
     if (pid := announced(fd)) is not None:

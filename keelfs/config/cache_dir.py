@@ -15,7 +15,7 @@ from keelfs.config.runtime_dir import private_dir
 
 ROOT_CACHE_DIR: Final = Path("/var/cache/keelfs")
 #: tmpfs is excluded, because its pages count against a job's memory.
-_LOCAL_DISKS: Final = frozenset(("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay"))
+LOCAL_DISKS: Final = frozenset(("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay"))
 
 
 def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | None:
@@ -30,6 +30,6 @@ def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | No
         with contextlib.suppress(ClientError, OSError):
             parent = Path(os.path.realpath(name))
             mount = mount_holding(parent)
-            if mount is not None and mount.fstype in _LOCAL_DISKS:
+            if mount is not None and mount.fstype in LOCAL_DISKS:
                 return private_dir(parent / f"keelfs-cache-{user}")
     return None

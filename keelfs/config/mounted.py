@@ -16,15 +16,18 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keelfs.base.mount_table import mounted_at
-from keelfs.base.process_ids import announce, announced, proc_path
-from keelfs.base.user_namespace import outer_user
-from keelfs.config.runtime_dir import runtime_dir
+from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import mount_holding, mounted_at
+from keelfs.base.process_ids import announce, announced, is_announcer_running
+from keelfs.base.user_namespace import outer_user, own_user
+from keelfs.config.cache_dir import LOCAL_DISKS
+from keelfs.config.runtime_dir import private_dir, runtime_dir
 from keelfs.config.user_home import user_home
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
     from keelfs.client.session.node_note import NodeNote
+    from keelfs.client.session.session_files import SessionFiles
     from keelfs.client.session.tls import ConnectionSecurity
     from keelfs.client.volume_url import VolumeUrl
 
@@ -60,8 +63,50 @@ def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
     """Return the file in which a mount saves its cluster's addresses. Unlike the other files, it must survive a reboot."""
     from keelfs.client.session.node_note import NodeNote  # slow to import
 
-    state = Path(os.environ.get("XDG_STATE_HOME") or user_home() / ".local/state")
-    return NodeNote(state / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
+    return NodeNote(_state_home() / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
+
+
+def _state_home() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or user_home() / ".local/state")
+
+
+def open_sessions_path(mountpoint: Path) -> Path:
+    """The file in which an ending mount reports the sessions that it has left open."""
+    return runtime_dir() / f"{_digest(mountpoint)}.open"
+
+
+def session_files(mountpoint: Path, place: str, state_dir: Path | None, *, attach: bool) -> SessionFiles:
+    """Return the files in which a mount records its sessions. `place` is the same for a mount that is started again.
+
+    With `attach`, the state directory is enough: the program that has mounted also keeps that directory.
+    """
+    from keelfs.client.session.session_files import SessionFiles  # slow to import
+
+    digest = hashlib.blake2b(os.fsencode(place), digest_size=8).hexdigest()
+    return SessionFiles(digest, None if attach else _sessions_dir(mountpoint), state_dir, open_sessions_path(mountpoint))
+
+
+def _sessions_dir(mountpoint: Path) -> Path | None:
+    """Return a private directory that no other machine shares, and that survives a reboot if possible."""
+    home, user = _state_home().absolute() / "keelfs/sessions", own_user()[0]
+    for wanted in (home, Path(f"/var/tmp/keelfs-sessions-{user}"), runtime_dir() / "sessions"):
+        with contextlib.suppress(OSError, ClientError):
+            # Check before resolving too, because any access to a network file system can hang.
+            if not _is_local(wanted, mountpoint) or not _is_local(path := Path(os.path.realpath(wanted)), mountpoint):
+                continue
+            # After `sudo -E`, the home is that of another user.
+            if wanted is home and next(filter(Path.exists, path.parents)).stat().st_uid != os.geteuid():
+                continue
+            wanted.parent.mkdir(parents=True, exist_ok=True)
+            private_dir(wanted)
+            return path
+    return None
+
+
+def _is_local(path: Path, mountpoint: Path) -> bool:
+    mount = mount_holding(path)
+    is_hidden = path.is_relative_to(mountpoint)
+    return mount is not None and mount.fstype in (*LOCAL_DISKS, "tmpfs") and not is_hidden
 
 
 def state_path(mountpoint: Path) -> Path:
@@ -83,11 +128,7 @@ class MountProcess:
 
     def is_running(self) -> bool:
         """Return whether the process has neither exited nor begun to."""
-        # A killed process keeps its locks while one of its threads waits for the mount. But it has released its memory.
-        with contextlib.suppress(OSError):
-            if not proc_path(self.pid, "cmdline").read_bytes():
-                return False
-        return announced(self.record_fd) is not None
+        return is_announcer_running(self.record_fd)
 
     def exits_within(self, timeout_s: float) -> bool:
         until_s = time.monotonic() + timeout_s

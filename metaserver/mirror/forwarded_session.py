@@ -31,7 +31,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
+from keelfs.metaserver.session.endings import SLOW, Ending
 from keelfs.metaserver.session.forwarding import watch_answer
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -178,7 +178,7 @@ class ForwardedSession:
                 source_frame.requests.append(meta_pb2.Request(id=request_id, open=open_request).SerializeToString())
         if self._source is None:
             if frame.detach and self._stream is not None:
-                self._stream.end(DETACHED)  # the session expires at the source
+                self._stream.end(AWAY)  # the source has not got the detach, so the client must repeat it
             return local_requests
         if source_frame.requests or source_frame.released or frame.detach:
             if self._stream is not None:

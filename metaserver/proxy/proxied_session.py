@@ -27,7 +27,7 @@ from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import DETACHED, Ending
+from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import watch_answer
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession
@@ -246,7 +246,7 @@ class ProxiedSession:
             forwarded.reported = frame.reported
             self._send(forwarded)
         if self.is_cut_off and frame.detach:
-            stream.end(DETACHED)  # the leader is not notified, so the session expires there
+            stream.end(ATTACH_AGAIN._replace(stays=False))  # the leader has not got the detach, so the client must repeat it
         elif is_dropped:
             self._proxy.reattaches.add(stream, self._name)
         return local_requests

@@ -23,13 +23,13 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounted_at, mounts
 from keelfs.base.process_ids import INVISIBLE, process_text
 from keelfs.base.wording import counted, size_text
-from keelfs.config.mounted import MountProcess, MountRecord, log_path, socket_path
+from keelfs.config.mounted import MountProcess, MountRecord, log_path, open_sessions_path, socket_path
 from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
 NOTICE_S: Final = 2.0
 STALLED_S: Final = 20.0  # how long to wait without progress
-END_S: Final = 30.0  # how long to wait for the process to exit once everything is stored
+END_S: Final = 60.0  # how long to wait for the process to exit once everything is stored; it may be repeating its detach
 
 
 class StoringReport(NamedTuple):
@@ -88,7 +88,8 @@ def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
             wait_until_stored(process, mountpoint, mount.device)
             require_clean_end(process, mountpoint)
         finally:
-            _report_set_aside_files(mountpoint)
+            _pass_on(listing_of(socket_path(mountpoint)))
+            _pass_on(open_sessions_path(mountpoint))
 
 
 def _unmount_unrecorded(mountpoint: Path, device: str) -> None:
@@ -113,8 +114,8 @@ def _syncs(mountpoint: Path) -> bool:
         raise ClientError(f"{mountpoint} is still storing data, so it stays mounted; try again, or use --lazy") from None
 
 
-def _report_set_aside_files(mountpoint: Path) -> None:
-    listing = listing_of(socket_path(mountpoint))
+def _pass_on(listing: Path) -> None:
+    """Show the lines that the mount has left in a file, about set-aside files or open sessions."""
     with contextlib.suppress(OSError):
         for line in listing.read_text(errors="replace").splitlines():
             say(line)

@@ -25,7 +25,15 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
 from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.mounted import MountRecord, log_path, node_note, socket_path, state_path, statistics_socket_path
+from keelfs.config.mounted import (
+    MountRecord,
+    log_path,
+    node_note,
+    session_files,
+    socket_path,
+    state_path,
+    statistics_socket_path,
+)
 from keelfs.config.settings import settings, token_environment
 from keelfs.config.standard_options import effective_options
 from keelfs.fuseclient import job, signals
@@ -195,9 +203,11 @@ def mount(
     from keelfs.fuseclient.mount import MountConfig
 
     with forwarding_errors(ReadyPipe(ready_fd)) as ready:
+        place = str(mountpoint)
         # /dev/fd/N is the same path in every process, but the mount's record and sockets need a unique name.
         if (passed_fd := passed_descriptor(mountpoint)) is not None:
             mountpoint, driver = proc_path(os.getpid(), f"fd/{passed_fd}"), "kernel"
+            place = f"a descriptor for {parsed}"
         config = MountConfig(
             url=parsed,
             source=url,
@@ -227,6 +237,8 @@ def mount(
             exporters=_exporters(metrics, trace_slow),
         )
         state = takeover.directory(config) if passed_fd is None else None
+        files = session_files(mountpoint, place, state, attach=takeover.attach)
+        config = replace(config, access=replace(config.access, session_files=files))
         raise typer.Exit(_serve_with_record(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
 
 

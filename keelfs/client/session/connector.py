@@ -19,6 +19,7 @@ import contextlib
 import errno
 import math
 import random
+from dataclasses import replace
 from typing import Final
 
 from keelfs.base.clock import Clock
@@ -28,6 +29,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.session.attachment import Attachment
+from keelfs.client.session.detach import detach
 from keelfs.client.session.dialer import AttachedStream, Dialer, NotFound
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
@@ -83,6 +85,8 @@ class Connector:
         self._needs_session = False
         # Whether the server has reported "gone-back" since the last stream: its state lacks changes that this client has seen.
         self._has_gone_back = False
+        self._files = dialer.access.session_files
+        self._is_detached = False  # the server has confirmed the detach
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
     async def start(self) -> None:
@@ -112,7 +116,10 @@ class Connector:
             self._receiver.stop(StreamEnded(StreamEnd.LOST, reason, hint=self._dialer.current))
 
     async def close(self) -> None:
-        """Wait for answers, then detach, each for at most `close_s`. Requests still unanswered then fail with EIO."""
+        """Wait for answers, then detach, each for at most `close_s`. Requests still unanswered then fail with EIO.
+
+        A detach that was not confirmed is repeated, if this is a mount or if others may be waiting for the session.
+        """
         sender, task, close_s = self._sender, self._task, self._timeouts.close_s
         closed = FsError(errno.EIO, "the metadata client is closed")
         # Refuse new requests first, or they could keep the session from draining.
@@ -126,9 +133,33 @@ class Connector:
                 await asyncio.wait([task], timeout=close_s)
             task.cancel()
             await asyncio.wait([task])
+            await self._repeat_detach()
         self._end_session(closed)
         sender.close()
         self._receiver.close()
+
+    async def _repeat_detach(self) -> None:
+        """End the session on a new stream if it may still be open, and report a failure."""
+        session, timeouts, files = self._session, self._timeouts, self._files
+        if self._is_detached or not session.id or session.is_dormant:
+            return
+        if files is None and not session.may_block_others:
+            return
+        # An unmount waits only once for the servers, however many volumes it has.
+        limit_s = timeouts.close_s if files is not None and files.has_reported else timeouts.detach_s
+        limit_s = min(limit_s, self._attachment.ttl_s)
+        _log.info("repeating the detach, which was not confirmed", url=str(self._url), session=session.id)
+        reason = await detach(self._dialer, limit_s, timeouts.close_s, waits_for_start=session.may_block_others)
+        if not reason:
+            return
+        volume = replace(self._url, subdir=b"")
+        message = (
+            f"the servers have not confirmed the end of session {session.id}, so other mounts may wait for its locks and "
+            f"directories until it expires. To end it sooner, run: keelfs client evict {volume} {session.id}"
+        )
+        _log.warning(message, why=reason)
+        if files is not None:
+            files.leave_open(session.secret, message)
 
     # from stream to stream
 
@@ -149,6 +180,7 @@ class Connector:
                 answered_before = self._receiver.answered
                 outcome = await self._receiver.serve(stream)
                 if self._sender.is_detaching:
+                    self._is_detached = isinstance(outcome, StreamEnded) and outcome.confirms_detach
                     return
                 # Reset the backoff only after an answer. A node that accepts streams and then drops them would otherwise be
                 # redialed in a tight loop.
@@ -355,6 +387,8 @@ class Connector:
         self._events.attached.emit(attachment)
         # This comes last, because listeners of `attached` recognize a new session by its ID still being 0.
         self._session.accepted(connection.attached)
+        if self._files is not None:
+            self._files.add(self._url, self._session.id, self._session.secret)
 
     # the end of a session
 
@@ -379,6 +413,8 @@ class Connector:
         self._events.reset.emit(EXPIRED)
 
     def _end_session(self, error: FsError, *, go_on: bool = False) -> None:
+        if self._files is not None:
+            self._files.remove(self._session.secret)
         self._session.end(error, go_on=go_on)
         self._events.session_ended.emit(error)
 

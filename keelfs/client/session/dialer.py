@@ -142,7 +142,7 @@ class Dialer:
         self._attach_message = attach_message
         self._timeouts = timeouts
         self._endpoints = Endpoints(named)
-        self._process = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # a process that takes the session over has a higher number
+        self.process = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # a process that takes the session over has a higher number
         self._searches = itertools.count(1)
         self._current_search = 0  # the number of the search that found the node in use
         self._current: Address | None = None
@@ -383,7 +383,7 @@ class Dialer:
 
     def _attach(self) -> pb.Attach:
         attach, placement = self._attach_message(), self.placement
-        attach.process, attach.search = self._process, next(self._searches)
+        attach.process, attach.search = self.process, next(self._searches)
         attach.pid_namespace = namespace_id()
         placement.seed = attach.secret or attach.new_secret
         attach.any_node = placement.takes_any_node

@@ -179,7 +179,7 @@ class MetaClient:
 
     async def connect_for_user(self, uid: int, subdir: bytes, delegation: pb.Delegation) -> MetaClient:
         """Open a session without caches in the same volume, for a user's command. Raises ClientError."""
-        placement, access = self.dialer.placement, replace(self.dialer.access, owns_note=False)
+        placement, access = self.dialer.placement, replace(self.dialer.access, owns_note=False, session_files=None)
         nodes = filter(None, (placement.leader, self.dialer.current, *placement.nodes))
         url = VolumeUrl(tuple(dict.fromkeys(nodes)), self.url.volume, subdir)
         options = pb.Attach(consistency=self._options.consistency, transient=True, delegation=delegation)

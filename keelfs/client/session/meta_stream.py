@@ -87,6 +87,7 @@ class StreamEnded(ClientError):
 
     # From the server's End frame: the machine-readable reason, and for the reason "junction", a description of that junction.
     reason = junction = ""
+    confirms_detach = False  # the server has closed the session, as the client asked
 
     def __init__(
         self,
@@ -216,6 +217,7 @@ def _from_end_frame(end: pb.End) -> StreamEnded:
     text = f"{detail} ({end.reason})" if end.reason else detail
     ended = StreamEnded(cause, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
     ended.reason, ended.junction = end.reason, end.junction
+    ended.confirms_detach = end.code == pb.End.OK and not end.reason
     return ended
 
 

@@ -37,6 +37,7 @@ _RELEASED: Final = pb.ClientFrame(released=[0]).SerializeToString()[:-9]  # the 
 #: Lock requests. They fail when the session expires, even if it is woken later, because their results would refer to lost
 #: locks.
 OF_LOCKS: Final = requests_that(Does.LOCK)
+_BLOCKING: Final = OF_LOCKS | {"acquire_lease"}
 #: Requests that open a file in the session.
 _OPENING: Final = requests_that(Does.OPEN)
 #: Requests whose duration says nothing about the service's speed, or for which no program waits.
@@ -92,6 +93,7 @@ class Session:
         # The client chooses the next session's secret, so that a repeated attach does not create a second session.
         self._new_secret = secrets.token_bytes(SECRET_BYTES)
         self.is_dormant = False
+        self.may_block_others = False  # it has asked for a lock or used a lease, so it may have locks or claims
         self._conditions: dict[int, int] = {}  # by inode: the log index that its commits carry (`make_conditional`)
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
@@ -157,6 +159,8 @@ class Session:
         if change:
             self._last_seq = seq
         kind = request.WhichOneof("op")
+        if request.at_ns or kind in _BLOCKING:
+            self.may_block_others = True
         opens = kind in _OPENING or (kind == "lookup" and request.lookup.hold)
         pending = _Pending(
             id, seq, _delimited(body), opens, deadline_s, future, 0.0 if asked_s and kind in _UNTIMED else asked_s

@@ -24,3 +24,8 @@ class Timeouts:
     read_s: float | None = None  # None: no limit
     change_s: float | None = None
     close_s: float = 5.0  # how long `close` waits for the last answers, and then again for the detach
+
+    @property
+    def detach_s(self) -> float:
+        """How long `close` repeats a detach that was not confirmed."""
+        return 6 * self.close_s

@@ -25,6 +25,7 @@ from keelfs.client.volume_url import Address
 
 if TYPE_CHECKING:
     from keelfs.client.session.node_note import MemoryNote
+    from keelfs.client.session.session_files import SessionFiles
 
 log = get_logger(__name__)
 
@@ -131,6 +132,8 @@ class ConnectionSecurity:
     note: MemoryNote | None = None
     # Whether this client updates `note`. False for attached volumes, which may be in other Raft groups.
     owns_note: bool = True
+    # Where a mount records its sessions, so that its successor can end them.
+    session_files: SessionFiles | None = None
 
     def __post_init__(self) -> None:
         if self.token is not None and self.tls is None:

@@ -21,7 +21,7 @@ from keelfs.csi.secret import VOLUME_KEY, Secret
 from keelfs.metaserver.access import tokens
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from keelfs.client.session.terms import Terms
@@ -76,12 +76,17 @@ class Credentials:
             else float("inf")
         )
 
+    @contextlib.contextmanager
+    def access(self, host: Host, record: NodeMountRecord) -> Iterator[ConnectionSecurity]:
+        """Yield the same access to the servers that the mount pod has. Raises ClientError."""
+        with self.secret.files() as files:
+            token = TokenSource(self.token(host, record)) if files else None
+            yield ConnectionSecurity(ClientTlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
+
     async def terms(self, host: Host, record: NodeMountRecord) -> Terms:
         """Ask the servers what the grant allows in the mount's directory, and check the volume's key. Raises ClientError."""
         url = self.secret.url(record.volume, record.path)
-        with self.secret.files() as files:
-            token = TokenSource(self.token(host, record)) if files else None
-            access = ConnectionSecurity(ClientTlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
+        with self.access(host, record) as access:
             try:
                 meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
             except ClientError as error:

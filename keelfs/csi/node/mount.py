@@ -33,6 +33,7 @@ from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import remove_tree, write_private
+from keelfs.csi.node.removed_sessions import end_sessions
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.csi.parameters import in_snapshot
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -218,6 +219,7 @@ class NodeMount:
         if mount_table.mounted_at(self.mountpoint):  # a first mount skips the child process
             await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.delete_all()
+        end_sessions(self._state.path, self._host, record, credentials)
         self._state.reset()
         credentials.write_for_pod(self._state, self._key_dir, self._host, record)
         with contextlib.suppress(FileExistsError):
@@ -293,6 +295,8 @@ class NodeMount:
             await self._report_loss(self.problem() if is_overdue or status.error else "the mount pod was lost")
         await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.delete_all()
+        if self.credentials is not None:
+            end_sessions(self._state.path, self._host, self.record, self.credentials)
         (self._host.key_dir / self.home.name).unlink(missing_ok=True)
         await remove_tree(self._key_dir)
         (self.home / RECORD).unlink(missing_ok=True)

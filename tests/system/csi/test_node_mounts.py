@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import json
 import os
 import signal
@@ -22,6 +24,7 @@ from tests.kit.csi.node_process import MISSING_IMAGE
 from tests.kit.csi.node_scene import Scene, refused, staging
 from tests.kit.real.backed import SIZE, require_kernel
 from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.held_mounts import is_locked
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -142,6 +145,28 @@ def test_a_mount_that_lost_its_descriptor_is_recreated_in_running_containers(sce
     assert len(scene.mounts()) == 5  # one more on each target
     assert os.statvfs(scene.target("a", "p2")).f_flag & os.ST_RDONLY
     scene.leave("a", "p1", "p2")
+
+
+@pytest.mark.parametrize("is_used_again", [False, True])
+def test_the_node_plugin_ends_the_session_of_a_lost_mount(scene: Scene, is_used_again: bool) -> None:
+    fd = os.open(scene.use() / "lock", os.O_CREAT | os.O_RDWR)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    os.fsync(fd)
+    scene.kill_driver()
+    scene.kill_pods()
+    with contextlib.suppress(OSError):
+        os.close(fd)
+    assert is_locked(scene.shared / "a/lock")
+    if not is_used_again:  # as if the plugin had died while it removed the mount
+        path = scene.state().with_name("record.json")
+        subprocess.run(["umount", "--lazy", "--no-canonicalize", scene.target()], check=True)
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"volumes": {}}))
+    scene.start()
+    wait_for(lambda: not is_locked(scene.shared / "a/lock"), "the lock", limit_s=45)  # the session would expire after 60 s
+    if is_used_again:
+        wait_for(lambda: "p1 MountRecreated" in scene.events(), "the event")
+    scene.call_until_ok("UnpublishVolume")
+    scene.leave()
 
 
 def test_the_node_plugin_cleans_up_stale_mounts_and_pods_after_a_reboot(scene: Scene) -> None:

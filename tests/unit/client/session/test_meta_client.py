@@ -490,6 +490,20 @@ async def test_close_times_out_when_the_server_is_down(service: FakeMeta) -> Non
         await future
 
 
+async def test_a_detach_is_repeated_when_the_server_is_back(service: FakeMeta) -> None:
+    client = await connected(service, timeouts=Timeouts(close_s=10))
+    await client.change(pb.Request(set_lock=pb.SetLock(ino=5)))
+    session = client.session_id
+    service.follow()
+    service.live.cut()
+    await until(lambda: not client.connected)
+    closing, attaches = asyncio.create_task(client.close()), len(service.attaches)
+    await until(lambda: closing.done() or len(service.attaches) > attaches + 1)
+    service.lead()
+    await closing
+    assert (service.live.attach.session, [frame.detach for frame in service.live.frames]) == (session, [True])
+
+
 # --- numbers and slices ---
 
 

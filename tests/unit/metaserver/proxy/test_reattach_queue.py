@@ -139,3 +139,21 @@ async def test_unreleased_reattach_slots_expire(monkeypatch: pytest.MonkeyPatch)
     queue.admit_idle(bare_stream(session=-1 - number) for number in range(SLOTS))
     assert len(alive) == IDLE_SLOTS
     await until(lambda: len(alive) == IDLE_SLOTS + SLOTS, "the last mount's turn")
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("one_slot")
+async def test_a_proxy_does_not_confirm_a_detach_that_cannot_reach_the_leader(tmp_path) -> None:
+    """Regression: after a failover, the unmount of an idle mount left its session open."""
+    async with grown_cluster(tmp_path) as nodes:
+        site = Site(nodes, "other")
+        await site.leader.harness.make_volume("other")
+        proxy, successor = site.followers
+        mount = await site.mount(proxy)
+        await mount.renew()
+        await until(lambda: not any(session.may_lease for session in state_at(proxy).tables.forwarded.values()), "the renewal")
+        await site.transfer_leadership(successor)
+        state = await until(lambda: successor.server.leader_state, "a new leader")
+        await until(lambda: state.sessions.get(mount.attached.session).is_vouched, "the proxy to vouch")
+        await mount.send(pb.ClientFrame(detach=True))
+        assert (await mount.ending())[1] == "attach-again"
