@@ -305,7 +305,11 @@ def test_synchronous_appends_of_two_mounts_stay_whole(
     assert sorted(line in lines for line in paths[0].read_bytes().splitlines(keepends=True)) == [True] * 30
 
 
-@pytest.mark.parametrize("access", [os.O_WRONLY, pytest.param(os.O_RDWR, marks=pytest.mark.full)], ids=["O_WRONLY", "O_RDWR"])
+#: Linux 6.1 and 6.12 show a cached append to a reader (docs/reference/filesystem.md). No flag says so; ask for a newer kernel.
+_CACHED_APPENDER: Final = pytest.param(os.O_RDWR, marks=[pytest.mark.full, pytest.mark.needs("fuse-prune")])
+
+
+@pytest.mark.parametrize("access", [os.O_WRONLY, _CACHED_APPENDER], ids=["O_WRONLY", "O_RDWR"])
 def test_followers_of_two_appending_mounts_read_only_what_the_file_keeps(
     paths: tuple[Path, Path], opened: Opener, access: int
 ) -> None:
