@@ -206,6 +206,7 @@ class Cluster:
             options += ["--tls-cert", self.plan.certs / f"{client}.crt", "--tls-key", self.plan.certs / f"{client}.key"]
         module = ("-m", eager_leases.__name__, *self._module[1:])
         env = {**self.plan.client_env, eager_leases.FILES_VARIABLE: self._bulk_files}
+        env["XDG_STATE_HOME"] = str(self.home / f"{client}.state")
         if client in self._pods:
             module = ("-m", pods.__name__, *module[1:])
             env[pods.OFFER_VARIABLE] = self._offer

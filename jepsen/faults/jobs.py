@@ -23,13 +23,13 @@ _CYCLE_S: Final = 4.0  # about the time from one checkpoint to the next
 def lose_rank_after_publish(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     """Choose the publisher, or more often the last rank at the barrier, which has had the least time to write back."""
     ranks = _await_publish(cluster)
-    return _lose_power(cluster, ranks[0] if rng.random() < 0.2 else ranks[-1])
+    return _lose_power(cluster, ranks[0] if rng.random() < 0.2 else ranks[-1], rng)
 
 
 def lose_client_at_any_time(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     _await_publish(cluster)  # so that the job has recovered from the last loss
     time.sleep(rng.random() * _CYCLE_S)
-    return _lose_power(cluster, rng.choice(sorted(cluster.mounts)))
+    return _lose_power(cluster, rng.choice(sorted(cluster.mounts)), rng)
 
 
 def _await_publish(cluster: Cluster) -> list[str]:
@@ -48,7 +48,7 @@ def _await_publish(cluster: Cluster) -> list[str]:
     return sorted(cluster.mounts)
 
 
-def _lose_power(cluster: Cluster, client: str) -> Fault:
+def _lose_power(cluster: Cluster, client: str, rng: random.Random) -> Fault:
     """Kill a mount so that no packet tells the servers, and wipe its cache.
 
     Healing then mounts as a new machine. One that dies twice a minute would lose the right to cache, and so get no leases.
@@ -58,4 +58,6 @@ def _lose_power(cluster: Cluster, client: str) -> Fault:
     cluster.lab.replace_client(client)
     cluster.kill_mount(client)
     shutil.rmtree(cluster.home / f"{client}.cache", ignore_errors=True)
+    if rng.random() < 0.5:  # without its old disk, the new mount cannot end the dead one's session
+        shutil.rmtree(cluster.home / f"{client}.state", ignore_errors=True)
     return Fault(client, lambda: "" if cluster.mounts[client].runs else "dead", began_s=lost_s)

@@ -28,7 +28,7 @@ from tests.sim.coherence.quotas import Quotas
 from tests.sim.coherence.workload import Programs
 from tests.sim.world import Violation, World
 
-#: A new leader gives each session a full time to live. The rest is for its election, and for a slow sweep of the sessions.
+#: A new leader gives a session at most a full time to live. The rest is for its election, and for a slow sweep of the sessions.
 _SETTLING_S = SESSION_TTL_S + 5
 
 
