@@ -335,8 +335,8 @@ async def _end_predecessors(
     addresses = tuple(dict.fromkeys(filter(None, (meta.dialer.current, *meta.url.addresses, *meta.dialer.placement.nodes))))
 
     async def end(file: SessionFile) -> None:
-        await end_abandoned(file, addresses, meta.dialer.access)
-        files.forget(file)
+        if await end_abandoned(file, addresses, meta.dialer.access):
+            files.forget(file)
 
     tasks = await stack.enter_async_context(BackgroundTasks())
     await asyncio.wait([tasks.start(end(file)) for file in abandoned], timeout=_PREDECESSORS_S)

@@ -108,7 +108,11 @@ TABLE: Final = (
     KeyKind(SLICE_CLASS, "storage class of a slice", "slice u64", "volume, its store, since when, the class; absent = default"),
     KeyKind(CLASS_CHANGE, "change of a slice's class", "volume u32, slice u64", "size, the new class"),
     KeyKind(
-        SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened, stateless"
+        SESSION,
+        "session",
+        "session u64",
+        "volume, root, secret, client, identity, index at which it was opened, stateless; if any is set, its timers: "
+        "silent ms u32, blocking ms u32, steady time at which it became dormant i64",
     ),
     KeyKind(
         SESSION_ACKED,

@@ -110,7 +110,10 @@ class DirectoryRenames:
     def drop_session(self, session: int, volume: int) -> None:
         """Record the end of a session. Call this while the table still has its leases and claims."""
         self._refused.pop(session, None)
-        if directories := {*self._table.directories_of(session), *self._table.claims.of_session(session)}:
+        table = self._table
+        # A lease in the trash allows only removals, and the rename that restores its directory needs none of them.
+        leased = [ino for ino in table.directories_of(session) if (lease := table.get(ino)) and not lease.in_trash]
+        if directories := {*leased, *table.claims.of_session(session)}:
             self._losses.append(_Loss(volume, directories, self._clock() + LOSS_KEPT_S))
 
     def forget_old_losses(self) -> None:

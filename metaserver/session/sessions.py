@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import hmac
 import math
 import secrets
@@ -41,7 +42,7 @@ from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
-from keelfs.metaserver.session.timers import NOTE_S, CarriedTimers, is_missed
+from keelfs.metaserver.session.timers import NOTE_S, NOTES_MAX, CarriedTimers, is_missed
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import Attach, End, Notification, SessionExpired
 from keelfs.protos.session_limits import CROWD, RANDOM_BYTES
@@ -491,9 +492,11 @@ class Sessions:
 
     async def note_timers(self) -> None:
         """Log the timers that have changed, for the next leader."""
-        # In a storm, notes would add to the work for which the silent sessions are waiting.
-        if self._owner.keeps_timers() and not self.is_reconnect_storm:
-            await asyncio.gather(*[self._note(session) for session in self._live.values() if self._due_note(session)])
+        if not self._owner.keeps_timers():
+            return
+        due = [(session, note) for session in self._live.values() if (note := self._due_note(session)) is not None]
+        urgent = heapq.nlargest(NOTES_MAX, due, key=lambda pair: pair[0].timers.urgency(pair[1]))
+        await asyncio.gather(*[self._note(session) for session, _ in urgent])
 
     def extend_deadlines(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
@@ -549,6 +552,8 @@ class Sessions:
         if session.closing or session.is_stateless:
             return None
         silent_s = self.silent_s(session)
+        if self._ttl_of(session) > self.ttl_s + LEASE_S:
+            silent_s = min(silent_s, self.ttl_s)  # the next leader knows nothing of this extension, and would grant no time
         is_unusual = not session.is_vouched and is_missed(session.stream, silent_s)
         return session.timers.due_note(session.id, silent_s, is_missed=is_unusual)
 
@@ -569,11 +574,14 @@ class Sessions:
         return self._is_overdue(session, session.last_contact_s - before_s)
 
     def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
+        return since_s < self._clock() - self._ttl_of(session)
+
+    def _ttl_of(self, session: LiveSession) -> float:
         ttl_s, now_s = self.ttl_s, self._clock()
         is_away = session.is_returning or session.is_searching  # its client may have abandoned the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
-        return since_s < now_s - ttl_s
+        return ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         if session.stream is not None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.streams import Stream
 
 NOTE_S: Final = 2.0  # the interval between the notes of a session
+NOTES_MAX: Final = 256  # in one such interval, for all sessions; a late note only delays an expiry
 _MS_MAX: Final = 2**32 - 1
 
 
@@ -43,6 +44,12 @@ class CarriedTimers:
         silent_ms = _ms(silent_s) if is_missed or self.silent_before_s else 0
         blocking_ms = _ms(self.blocking_s) if self.blocking_s >= NOTE_S else 0
         return None if (silent_ms, blocking_ms) == self.noted else NoteSession(number, silent_ms, blocking_ms)
+
+    def urgency(self, note: NoteSession) -> int:
+        """Return how far the state is behind a note, in milliseconds. A silence that may have to be withdrawn comes first."""
+        if self.noted is None or note.silent_ms < self.noted[0]:
+            return _MS_MAX
+        return max(note.silent_ms - self.noted[0], abs(note.blocking_ms - self.noted[1]))
 
 
 def is_missed(stream: Stream | None, silent_s: float) -> bool:

@@ -106,6 +106,7 @@ class Connector:
         `needs_session` is set: then that raises ClientError too.
         """
         self._attachment, self._needs_session = Attachment(volume_id, root), needs_session
+        self._session.may_block_others = True  # the other process may have taken locks or leases
         stream = await self._search_again(None)
         self._needs_session = False
         self._task = asyncio.create_task(self._run(stream), name=f"meta client of {self._url}")

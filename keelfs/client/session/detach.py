@@ -82,8 +82,8 @@ async def _send_detach(stream: ClientStream, answer_s: float) -> StreamEnded:
         stream.abort()
 
 
-async def end_abandoned(file: SessionFile, addresses: Sequence[Address], access: ConnectionSecurity) -> None:
-    """End the session of a dead mount, or log why that has failed.
+async def end_abandoned(file: SessionFile, addresses: Sequence[Address], access: ConnectionSecurity) -> bool:
+    """End the session of a dead mount, or log why that has failed. Returns whether it has ended.
 
     The addresses are the caller's, so that no file can direct its credentials to other servers.
     """
@@ -95,3 +95,4 @@ async def end_abandoned(file: SessionFile, addresses: Sequence[Address], access:
         _log.warning("cannot end the session of a dead mount, so it has to expire", session=file.session, why=reason)
     else:
         _log.info("the session of a dead mount has ended", volume=file.volume, session=file.session)
+    return not reason

@@ -66,6 +66,35 @@ async def test_a_dead_session_expires_although_the_leader_keeps_changing(term_s)
     assert 60 < led_s <= 60 + 2 * LEASE_S
 
 
+async def test_an_election_during_a_storm_of_reconnects_expires_no_live_mount():
+    """Regression: the notes had the whole silence, but not the extension that the storm had earned."""
+    bench = await Leaders.start()
+    bench.sessions = make_sessions(bench, sessions_max=1000)
+    for _ in range(400):
+        await open_session(bench, bench.sessions)
+    bench.elect()
+    queue = [session for session in bench.sessions if session.id != bench.number]
+    for _ in range(40):
+        for session in (queue.pop() for _ in range(10)):
+            bench.sessions.connect(session, bare_stream(volume=session.volume, session=session.id))
+        for session in bench.sessions:
+            if session.stream is not None:
+                bench.sessions.record_contact(session)
+        await bench.lead(2)
+    bench.elect()
+    await bench.lead(4)
+    assert bench.session is not None
+
+
+async def test_many_dead_sessions_are_noted_in_turns(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.sessions.NOTES_MAX", 1)
+    bench = await Leaders.start()
+    await open_session(bench, bench.sessions)
+    for noted in (1, 2):
+        await bench.lead(2)
+        assert sum(session.timers.silent_ms > 0 for session in reads.sessions(bench.store)) == noted
+
+
 async def test_a_session_that_came_back_has_a_full_ttl_at_the_next_leader():
     bench = await Leaders.start()
     await bench.lead(58)
