@@ -218,7 +218,7 @@ class LeaderState(ElectedState, WriteConditions):
 
     def on_closed(self, session: LiveSession) -> None:
         super().on_closed(session)
-        self.leasing.drop_session(session.id, session.volume)
+        self.leasing.drop_session(session)
         self.background.drop_session(session)
 
     def on_all_back(self) -> None:

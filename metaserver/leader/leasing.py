@@ -20,6 +20,7 @@ from keelfs.metaserver.lease.claims import Blocked, Claims
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.settings import is_synchronous
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.raft.errors import ReplicationError
@@ -56,10 +57,10 @@ class Leasing:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
 
-    def drop_session(self, session: int, volume: int) -> None:
-        self.admission.renames.drop_session(session, volume)
-        self.admission.drop_session(session)
-        self._leases.drop_session(session)
+    def drop_session(self, session: LiveSession) -> None:
+        self.admission.renames.drop_session(session)
+        self.admission.drop_session(session.id)
+        self._leases.drop_session(session.id)
 
     @contextlib.asynccontextmanager
     async def suspended(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:

@@ -9,14 +9,16 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from keelfs.base.log import get_logger
 from keelfs.core import footprint, keys, machine
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
 
@@ -26,6 +28,8 @@ _INCOMPLETE: Final = (
     "the directory was not renamed, because a mount that was writing in it is lost, and files may be missing. "
     "Check them, and then rename it again"
 )
+
+_log = get_logger(__name__)
 
 
 class Writers(NamedTuple):
@@ -50,7 +54,9 @@ class _Loss:
 
     volume: int
     directories: set[int]
+    client: str
     until_s: float
+    reported: set[int] = field(default_factory=set)  # the directories whose rename has failed once
 
 
 class _Trees:
@@ -102,19 +108,20 @@ class DirectoryRenames:
         if losses := [loss for loss in self._losses if loss.volume == stream.volume]:
             trees = _Trees(self._txn, stream.session, request)
             for loss in losses:
-                if incomplete := set(trees.among(loss.directories)):
-                    loss.directories -= incomplete
+                if not loss.reported.issuperset(trees.tops) and any(trees.among(loss.directories)):
+                    _log.warning(_INCOMPLETE, directory=trees.tops[0], lost_mount=loss.client)
+                    loss.reported.update(trees.tops)
                     self._refused.setdefault(stream.session, set()).add(request.seq)
         return FsError(errno.EIO, _INCOMPLETE) if request.seq in self._refused.get(stream.session, ()) else None
 
-    def drop_session(self, session: int, volume: int) -> None:
+    def drop_session(self, session: LiveSession) -> None:
         """Record the end of a session. Call this while the table still has its leases and claims."""
-        self._refused.pop(session, None)
+        self._refused.pop(session.id, None)
         table = self._table
         # A lease in the trash allows only removals, and the rename that restores its directory needs none of them.
-        leased = [ino for ino in table.directories_of(session) if (lease := table.get(ino)) and not lease.in_trash]
-        if directories := {*leased, *table.claims.of_session(session)}:
-            self._losses.append(_Loss(volume, directories, self._clock() + LOSS_KEPT_S))
+        leased = [ino for ino in table.directories_of(session.id) if (lease := table.get(ino)) and not lease.in_trash]
+        if directories := {*leased, *table.claims.of_session(session.id)}:
+            self._losses.append(_Loss(session.volume, directories, session.client, self._clock() + LOSS_KEPT_S))
 
     def forget_old_losses(self) -> None:
         now_s = self._clock()

@@ -25,7 +25,7 @@ from keelfs.core.operations import changes_that
 REMOVALS: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
 CHANGES_MIN: Final = 4
 CHANGES_MAX: Final = 1024
-#: Changes that are further apart than this are not in a row.
+#: After this long without a change in a directory, the count of its changes starts again.
 IN_A_ROW_S: Final = 1.0
 QUIET_S: Final = 2.0
 QUIET_MAX_S: Final = 60.0
@@ -55,6 +55,7 @@ class Demand:
         self.bulk: Final = bulk_work.BulkWork(clock)
         self._clock = clock
         self._histories: Recent[int, _History] = Recent(_HISTORIES_MAX)
+        self._removed_s: Recent[int, float] = Recent(_HISTORIES_MAX)  # by directory: when its last removal was answered
         self._tree_directories = 0  # counts down from TREE_DIRECTORIES
         self._tree_until_s = -math.inf
 
@@ -71,7 +72,7 @@ class Demand:
             history.changes, history.removals, history.needed = 0, 0, CHANGES_MIN
         history.changed_s = now_s
         history.changes += 1
-        history.removals = history.removals + 1 if is_removal else 0
+        history.removals = history.removals + 1 if is_removal and self.is_removing(ino) else int(is_removal)
         may_ask_early = history.needed == CHANGES_MIN
         may_be_in_tree = is_removal and self._tree_directories > 0 and now_s < self._tree_until_s
         if not self.bulk.covers(ino):
@@ -89,6 +90,15 @@ class Demand:
             return 0
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)
         return entries_max
+
+    def note_removal(self, directory: int) -> None:
+        """Record that a removal of one of the directory's entries has been answered."""
+        self._removed_s.put(directory, self._clock())
+
+    def is_removing(self, directory: int) -> bool:
+        """Return whether a removal in the directory would follow the last one without a pause."""
+        removed_s = self._removed_s.peek(directory)
+        return removed_s is not None and self._clock() < removed_s + bulk_work.PAUSE_S
 
     def removed(self, ino: int) -> None:
         """Record that this mount has removed an inode, which may be part of removing a tree.

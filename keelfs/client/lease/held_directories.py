@@ -346,7 +346,7 @@ class HeldDirectories:
         state = self.state
         if self.bulk.covers(directory):
             state.idle.remove(directory)
-        elif is_removal:
+        elif is_removal and self.demand.is_removing(directory):
             state.idle.remove(directory)
             state.for_removals.add(directory)
         elif made:

@@ -236,6 +236,8 @@ class Router:
         ino = int.from_bytes(answer.result().attr[:8], "little")
         if kind in _CREATING:
             self.held.bulk.note_created(footprint.parents(kind, message)[0], ino, is_directory=kind == "mkdir")
+        elif kind in REMOVALS:
+            self.held.demand.note_removal(footprint.parents(kind, message)[0])
         else:
             self.held.bulk.note_changed(ino)
 

@@ -89,6 +89,8 @@ async def end_abandoned(file: SessionFile, addresses: Sequence[Address], access:
     """
     attach = pb.Attach(protocol=PROTOCOL, volume=file.volume, subdir=bytes.fromhex(file.subdir), session=file.session)
     attach.secret, timeouts = bytes.fromhex(file.secret), Timeouts()
+    # Otherwise the leader would take the session's leases as returned, and not as lost (invariant L13).
+    attach.leases = attach.acknowledges = True
     dialer = Dialer(addresses, partial(copy.deepcopy, attach), replace(access, owns_note=False), timeouts, Placement(LEADER))
     dialer.process = 0  # after a reboot, this process would seem older than the dead one, and be refused
     if reason := await detach(dialer, timeouts.detach_s, timeouts.close_s):

@@ -15,6 +15,7 @@ TOP = 1
 @pytest.fixture(autouse=True)
 def _the_products_rule(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_work, "BULK_FILES", 128)
+    monkeypatch.setattr(bulk_work, "PAUSE_S", 0.2)
     monkeypatch.setattr(demand, "IN_A_ROW_S", 1.0)
 
 
@@ -49,8 +50,10 @@ class Mount:
 
     def remove(self, directory: int, *, is_rmdir: bool = False) -> bool:
         """Return whether the removal asks for a lease."""
-        self.now_s += 0.002
-        return bool(self.demand.count(directory, saves_lease=is_rmdir, is_removal=True, loses_subdirectory=is_rmdir))
+        entries = self.demand.count(directory, saves_lease=is_rmdir, is_removal=True, loses_subdirectory=is_rmdir)
+        self.now_s += 0.3  # the servers are far away
+        self.demand.note_removal(directory)
+        return bool(entries)
 
 
 @pytest.fixture
@@ -137,7 +140,7 @@ def test_after_a_hiccup_bulk_work_regains_its_whole_tree(mount: Mount, pause_s: 
 def test_only_removals_in_a_row_earn_a_lease(mount: Mount) -> None:
     for _ in range(20):
         assert not mount.remove(TOP)
-        mount.now_s += 2
+        mount.now_s += 0.25
     assert [mount.remove(TOP) for _ in range(4)] == [False, False, False, True]
 
 

@@ -13,6 +13,8 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease import bulk_work
+from keelfs.client.session.detach import end_abandoned
+from keelfs.client.session.session_files import SessionFile
 from keelfs.metaserver.lease import directory_renames
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
 from tests.kit.waiting import until
@@ -26,7 +28,6 @@ PACKED = bytes(9000)
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr(bulk_work, "BULK_FILES", BULK_FILES)
     monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES // 4)
-    monkeypatch.setattr(bulk_work, "PAUSE_S", 3600)
     async with scene(tmp_path, sets_aside=True) as running:
         for path in ("ckpt", "ckpt/tmp", "ckpt/tmp/ranks", "ckpt/tmp/ranks/1"):
             await running.two.mkdir(path)
@@ -143,6 +144,41 @@ async def test_the_rename_of_a_directory_also_fails_shortly_after_the_loss_of_a_
         both.harness.server.leader_state.leasing.admission.renames.forget_old_losses()
         with pytest.raises(FsError, match="files may be missing") if is_recent else contextlib.nullcontext():
             await both.two.rename("ckpt/tmp", "ckpt/step")
+
+
+async def test_each_directory_above_a_lost_writer_is_refused_once(both: Scene) -> None:
+    await unpack(both.one, "ckpt/tmp/ranks/1")
+    async with both.away():
+        await both.expire()
+        for directory in ("ckpt/tmp/ranks/1", "ckpt/tmp"):
+            with pytest.raises(FsError, match="files may be missing"):
+                await both.two.rename(directory, f"{directory}.done")
+            await both.two.rename(directory, f"{directory}.done")
+
+
+async def test_a_writer_is_lost_too_if_its_successor_ends_its_session(both: Scene) -> None:
+    await unpack(both.one, "ckpt/tmp")
+    dead, other = both.one.meta, both.two.meta
+    async with both.away():
+        file = SessionFile("vol", "", dead.session_id, dead.session.secret.hex(), False, "", "", 0, 0)
+        assert await end_abandoned(file, other.url.addresses, other.dialer.access)
+        with pytest.raises(FsError, match="files may be missing"):
+            await both.two.rename("ckpt/tmp", "ckpt/step")
+
+
+async def test_a_slow_cleaner_does_not_keep_the_lease_of_its_first_removals(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(8):
+        await both.one.write(f"ckpt/{number}")
+    for number in range(6):
+        await both.one.unlink(f"ckpt/{number}")
+    assert leases(both)
+    monkeypatch.setattr(bulk_work, "PAUSE_S", 0)
+    for number in (6, 7):
+        await both.one.unlink(f"ckpt/{number}")
+        both.one.meta.router.held._return_idle()
+    await until(lambda: not leases(both))
 
 
 async def test_a_claim_on_a_removed_directory_blocks_no_rename(both: Scene) -> None:

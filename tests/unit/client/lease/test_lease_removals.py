@@ -83,6 +83,7 @@ async def test_a_mount_soon_stops_requesting_leases_for_scattered_removals(both:
 @pytest.mark.parametrize(("is_removal", "changes"), [(True, 12), (False, 124)])
 def test_removals_trigger_a_lease_on_a_large_directory_sooner_than_other_changes(is_removal: bool, changes: int) -> None:
     lease_demand = demand.Demand(lambda: 0.0)
+    lease_demand.note_removal(1)
     *earlier, last = [lease_demand.count(1, saves_lease=False, is_removal=is_removal) for _ in range(changes)]
     assert max(earlier) <= footprint.WHOLE_ENTRIES_MAX < last
 
