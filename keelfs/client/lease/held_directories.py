@@ -195,8 +195,8 @@ class HeldDirectories:
         named = self._remote.pop(answer)
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
-            if response.parent_attr and (kind in REMOVALS or self.bulk.covers(named[0])):
-                self.rotation.count_remote_change(named[0], sent_s)
+            if response.parent_attr:
+                self.rotation.count_remote_change(named[0], sent_s, may_join=kind in REMOVALS or self.bulk.covers(named[0]))
             if kind == "mkdir" and response.HasField("lease"):
                 self._take(response.lease, set(), tick, is_bulk=self.bulk.covers(named[0]))
             elif kind in _MOVING:
