@@ -1,4 +1,7 @@
-"""Mixed changes of names in quick succession, which a mount with a lease sends as runs."""
+"""Mixed changes of names in quick succession, which a mount with a lease sends as runs.
+
+No directory is renamed, because that would end the lease.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ def fill(directory: Path, data: bytes) -> None:
 
 def churn(directory: Path, data: bytes) -> None:
     """Replace everything that `fill` or an earlier `churn` has created."""
-    (directory / "below").rename(old := directory / "old")
+    (old := directory / "old").mkdir()
+    for name in ("small", "link", "empty"):
+        (directory / "below" / name).rename(old / name)
+    (directory / "below").rmdir()
     _make_below(directory, data)
     _write(old / "passing", data[::-1])
     for name in ("small", "link", "passing", "empty"):
@@ -35,12 +41,11 @@ def require_result(directory: Path, data: bytes) -> None:
 
 
 def _make_below(directory: Path, data: bytes) -> None:
-    (new_directory := directory / "new").mkdir()
+    (new_directory := directory / "below").mkdir()
     _write(new_directory / "small", data[:100])
     (new_directory / "small").chmod(0o640)
     (new_directory / "link").symlink_to("small")
-    new_directory.rename(directory / "below")
-    _write(directory / "below" / "empty", b"")
+    _write(new_directory / "empty", b"")
 
 
 def _write(path: Path, data: bytes) -> None:
