@@ -72,6 +72,7 @@ def main(arguments: list[str]) -> int:
         root.mkdir(exist_ok=True)  # it may be a junction
         if task.workload not in AS_ROOT:
             pods.share(root)
+            root.chmod(0o775)  # the checkers' model of a tree does not inherit set-group-ID
         workload.prepare(root)
         return 0
     file = os.open(task.history, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)

@@ -52,6 +52,7 @@ NOBODY: Final = Writers([], [])
 class _Loss:
     """The directories in which a session may have had unsent changes when it ended."""
 
+    session: int
     volume: int
     directories: set[int]
     client: str
@@ -105,7 +106,8 @@ class DirectoryRenames:
 
     def refusal(self, stream: Stream, request: meta_pb2.Request) -> FsError | None:
         """Return the error for a rename whose wait is over, or None if it may be logged."""
-        if losses := [loss for loss in self._losses if loss.volume == stream.volume]:
+        # A session that has woken sends its journal before its rename.
+        if losses := [loss for loss in self._remaining() if loss.volume == stream.volume and loss.session != stream.session]:
             trees = _Trees(self._txn, stream.session, request)
             for loss in losses:
                 if not loss.reported.issuperset(trees.tops) and any(trees.among(loss.directories)):
@@ -121,11 +123,15 @@ class DirectoryRenames:
         # A lease in the trash allows only removals, and the rename that restores its directory needs none of them.
         leased = [ino for ino in table.directories_of(session.id) if (lease := table.get(ino)) and not lease.in_trash]
         if directories := {*leased, *table.claims.of_session(session.id)}:
-            self._losses.append(_Loss(session.volume, directories, session.client, self._clock() + LOSS_KEPT_S))
+            self._losses.append(_Loss(session.id, session.volume, directories, session.client, self._clock() + LOSS_KEPT_S))
 
     def forget_old_losses(self) -> None:
         now_s = self._clock()
         for loss in self._losses:
             if self._table.claims.any_in(loss.volume):  # the publisher may be waiting for another lost mount
                 loss.until_s = now_s + LOSS_KEPT_S
-        self._losses = [loss for loss in self._losses if now_s < loss.until_s]
+        self._losses = [loss for loss in self._remaining() if now_s < loss.until_s]
+
+    def _remaining(self) -> list[_Loss]:
+        """Return the losses without those whose sessions have woken and written back."""
+        return [loss for loss in self._losses if not self._table.is_up_to_date(loss.session)]

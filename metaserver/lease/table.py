@@ -245,6 +245,10 @@ class LeaseTable:
         """Whether the session may send changes that it made under leases which it has lost since."""
         return session in self._late
 
+    def is_up_to_date(self, session: int) -> bool:
+        """Whether the session is open, and has no changes left from leases that it has lost."""
+        return self._sessions.get(session) is not None and session not in self._late
+
     def may_hold(self, session: int) -> bool:
         """Whether the session has leases, or may have unsent changes from leases that it has lost."""
         return session in self._held or session in self._late

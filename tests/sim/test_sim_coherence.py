@@ -67,7 +67,10 @@ FINDINGS = {
     "recalls-no-reservations": ([], "no refusal without cause"),
     "keeps-dead-reservations": ([], "no refusal without cause"),
     "syncs-nothing": (["kill_mount"] * 3, "with all that was synced"),
-    "closes-dormant-sessions": (["mount_outage"], "with all that was synced|changes were set aside or lost"),
+    "closes-dormant-sessions": (
+        ["mount_outage"],
+        "with all that was synced|changes were set aside or lost|is not open on this volume",
+    ),
     "gives-up-waiting": (["quorum_outage"], "timed out"),
     "ignores-claims": (["outlast_lease"], "a name has one owner"),
     "forgets-claims": (["outlast_lease"] * 3, "a name has one owner"),

@@ -146,6 +146,18 @@ async def test_the_rename_of_a_directory_also_fails_shortly_after_the_loss_of_a_
             await both.two.rename("ckpt/tmp", "ckpt/step")
 
 
+@pytest.mark.parametrize("publisher", ["one", "two"])
+async def test_a_writer_that_comes_back_after_its_expiry_is_not_lost(both: Scene, publisher: str) -> None:
+    await unpack(both.one, "ckpt/tmp")
+    async with both.away():
+        await both.one.write("ckpt/tmp/last", PACKED)
+        await both.expire()
+    if publisher == "two":
+        await until(lambda: both.harness.server.leader_state.leases.is_up_to_date(both.one.meta.session_id))
+    await getattr(both, publisher).rename("ckpt/tmp", "ckpt/step")
+    assert b"last" in both.at_server("ckpt/step")
+
+
 async def test_each_directory_above_a_lost_writer_is_refused_once(both: Scene) -> None:
     await unpack(both.one, "ckpt/tmp/ranks/1")
     async with both.away():
