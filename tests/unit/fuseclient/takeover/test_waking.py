@@ -35,6 +35,7 @@ async def worker(
         killed.setattr(session.session, "end", lambda error, go_on: None)
         await asyncio.sleep(0)  # its stream starts
         killed.setattr(session.meta.receiver, "connected", False)  # so it does not detach
+        killed.setattr(session.session, "may_block_others", False)  # nor try that on a new stream
         await session.meta.close()
 
 
