@@ -31,6 +31,7 @@ class LogEntry(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     SWITCHED_FIELD_NUMBER: _builtins.int
     WALL_NS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     now_ns: _builtins.int
     """The steady time, which the proposer sets once."""
     volume: _builtins.int
@@ -39,6 +40,8 @@ class LogEntry(_message.Message):
     """The previous entry belongs to another volume, or is unknown."""
     wall_ns: _builtins.int
     """The proposer's time of day, which files get. 0 means the same as `now_ns`."""
+    epoch: _builtins.int
+    """The random number of the proposer's leadership. 0 if the entry has no position in history, as a mirror's own entries."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
         """The operations."""
@@ -51,10 +54,11 @@ class LogEntry(_message.Message):
         volume: _builtins.int = ...,
         switched: _builtins.bool = ...,
         wall_ns: _builtins.int = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "now_ns", b"now_ns", "switched", b"switched", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "items", b"items", "now_ns", b"now_ns", "switched", b"switched", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

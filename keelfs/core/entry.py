@@ -811,6 +811,7 @@ class Entry(NamedTuple):
 
     `now_ns` is the steady time. `wall_ns` is the time of day, or 0 if it equals the steady time. All items belong to `volume`,
     or to no volume (volumes.CLUSTER). `switched` is set if the previous entry's volume is different or unknown.
+    `epoch` names the leadership that has logged the entry, or is 0 if the entry has no position (cluster/history.py).
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -819,3 +820,4 @@ class Entry(NamedTuple):
     volume: int = 0
     switched: bool = False
     wall_ns: int = 0
+    epoch: int = 0

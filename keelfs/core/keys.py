@@ -88,6 +88,7 @@ LATE_WRITES: Final = b"+"
 CLAIM: Final = b"!"
 RECEIPT_GENERATION: Final = b"#"
 RECEIPT: Final = b"$"
+POSITION: Final = b"@"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -214,6 +215,7 @@ TABLE: Final = (
         "volume u32, generation u64, `r` or `c`, hash 16",
         "fingerprint 16, result; count",
     ),
+    KeyKind(POSITION, "position; end of an epoch", "volume u32 or 0; also epoch u64", "count u64, epoch u64; count u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -326,6 +328,8 @@ policies: Final = partial(_VOLUME, POLICY)
 junctions: Final = partial(_VOLUME, JUNCTION)
 use_page: Final = partial(_VOLUME_U64, USE_PAGE)
 clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)
+position: Final = partial(_VOLUME, POSITION)  # also the prefix of the volume's `epoch_end` keys
+epoch_end: Final = partial(_VOLUME_U64, POSITION)
 receipt_generation: Final = partial(_VOLUME, RECEIPT_GENERATION)
 receipts: Final = partial(_VOLUME_U64, RECEIPT)  # the receipts of one generation
 all_receipts: Final = partial(_VOLUME, RECEIPT)

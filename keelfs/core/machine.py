@@ -31,7 +31,7 @@ from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, entry, keys, operations, quarantine, receipts, volumes
-from keelfs.core.cluster import formats, mirror, moves, succession
+from keelfs.core.cluster import formats, history, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import late_writes
 from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
@@ -193,7 +193,7 @@ def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
     Snapshots and accounts are not updated, because the volume's keys may be incomplete.
     """
     version = entry.index + succession.versions_ahead(txn)
-    times = _tick(txn, entry)
+    times = _tick(txn, entry._replace(volume=volumes.CLUSTER))  # the volume's position is frozen too
     ctx = Context(version, times[1], 0, volumes.CLUSTER, 0, UsageAccounting(txn, times[0]), *times)
     return [_run(txn, ctx, item.op) if OPS[type(item.op)].when_frozen else FROZEN for item in entry.items]
 
@@ -211,7 +211,9 @@ def _results(steps: Iterable[Result | None]) -> list[Result]:
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:
-    """Advance the state's steady time to the entry's, and return the steady time and the time of day."""
+    """Advance the state's position and its steady time to the entry's, and return the steady time and the time of day."""
+    if entry.epoch:
+        history.advance(txn, entry.epoch, entry.volume)
     now_ns = max(entry.now_ns, last_time(txn))
     txn.put(keys.TIME, codec.encode_counter(now_ns))
     return now_ns, entry.wall_ns or now_ns

@@ -180,6 +180,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LEDGER: _by_volume,
     keys.USE_PAGE: _by_volume,
     keys.CLOCK_STEPS: _by_volume,
+    keys.POSITION: _by_volume,
     keys.RECEIPT: _by_volume,
     keys.RECEIPT_GENERATION: _by_volume,
     keys.OWNER: _by_volume,

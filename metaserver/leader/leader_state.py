@@ -35,6 +35,7 @@ from keelfs.metaserver.leader.moving import Moving
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.mirror.promotion import Predecessor, Siblings
 from keelfs.metaserver.proxy.downlink import Downlinks
+from keelfs.metaserver.replica.distances import new_epoch
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.resources import ServerResources
@@ -127,6 +128,7 @@ class LeaderState(ElectedState, WriteConditions):
             clock=resources.clock,
             limits=WriteLimits(entries_in_progress=_ENTRIES_IN_PROGRESS, shared_s=resources.config.wait_max_s),
             conditions=self,
+            epoch=new_epoch(),
             restart=resources.restart,
             on_fatal=resources.on_fatal,
         )

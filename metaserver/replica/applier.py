@@ -68,6 +68,7 @@ class Proposal(NamedTuple):
     volume: int = volumes.CLUSTER
     switched: bool = False
     wall_ns: int = 0
+    epoch: int = 0
 
 
 class StateCapture:

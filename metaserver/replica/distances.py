@@ -8,8 +8,7 @@ from typing import Final
 
 from keelfs.core import keys, numbers
 from keelfs.core.cluster.forks import APART, RESTART
-from keelfs.core.declaration import DiskUse
-from keelfs.core.entry import AllocateIds, FinishLoad, Op, Result, SetVolume, SkipNumbers
+from keelfs.core.entry import Result, SkipNumbers
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.raft.errors import ReplicationError
@@ -28,17 +27,13 @@ def of_fork() -> int:
     return APART + spread()
 
 
-def may_take_numbers(op: Op) -> bool:
-    """Whether an operation may take inode or slice numbers from the counters."""
-    # Any operation that can use disk space may create an inode. Even an unlink may, for a directory of the trash.
-    # SetVolume and FinishLoad are allowed on a full disk, but may create the trash itself.
-    if type(op) is SetVolume:
-        return "trash_days" in op.settings_json
-    return type(op) in (AllocateIds, FinishLoad) or op.declared.disk is not DiskUse.FREE
+def new_epoch() -> int:
+    """Return the epoch of a new leadership. It is random, because a server that starts from an old disk repeats Raft terms."""
+    return 1 + secrets.randbelow(keys.U64_MAX)
 
 
 class Restart:
-    """The skip of inode and slice numbers that a server's process makes once, before it assigns any.
+    """The skip of inode and slice numbers that a server's process makes once, in the first entry that it logs.
 
     A server cannot tell whether its state comes from an old copy of a disk, be it its own or that of the node that it joined.
     The next numbers may then be in use already: by objects in the store, or by files that programs still have open.

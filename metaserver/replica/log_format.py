@@ -261,7 +261,7 @@ def decode_entry(index: int, payload: bytes) -> ops.Entry:
     except DecodeError as error:
         raise CorruptState(f"log entry {index} is not a valid LogEntry ({len(payload)} bytes)") from error
     items = tuple([_decode_item(item) for item in logged.items])
-    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched, logged.wall_ns)
+    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched, logged.wall_ns, logged.epoch)
 
 
 def encode_payload(
@@ -270,9 +270,10 @@ def encode_payload(
     volume: int = volumes.CLUSTER,
     switched: bool = False,
     wall_ns: int = 0,
+    epoch: int = 0,
 ) -> bytes:
     """Encode one log entry. A client's item is stored as its encoded request."""
-    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched, wall_ns=wall_ns)
+    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched, wall_ns=wall_ns, epoch=epoch)
     add = logged.items.add
     for fields in items:
         item, request = fields[0], fields[1]

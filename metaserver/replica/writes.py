@@ -5,7 +5,7 @@ Rules
    busy or has enough entries in progress, operations wait and form the next ones, so they share the cost of a sync.
  - The entries in progress have at most WORK_MAX of work together, plus their last operation (limits/work.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
- - Entries are timestamped here (node_time.py).
+ - Entries get their time (node_time.py) and their epoch (core/cluster/history.py) here.
  - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`overtakes`) go
    first in the next entry, and their work is not estimated. With `can_wait`, they wait briefly to share an entry with other
    operations.
@@ -45,7 +45,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.limits.work import WORK_MAX, Work, count_list_elements
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
-from keelfs.metaserver.replica.distances import Restart, may_take_numbers
+from keelfs.metaserver.replica.distances import Restart
 from keelfs.raft.answers import settle
 from keelfs.raft.api import Replicator
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
@@ -197,13 +197,14 @@ class Writes:
         clock: Callable[[], float] = time.monotonic,
         limits: WriteLimits = _LIMITS,
         conditions: WriteConditions = _DEFAULT_CONDITIONS,
+        epoch: int = 0,
         restart: Restart | None = None,
         on_fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
         """Create an empty queue for the state `txn`.
 
-        `clock_ns` returns the steady time, `wall_ns` the time of day, and `clock` monotonic seconds. `on_fatal` is called with
-        any unexpected exception, after which nothing more is logged.
+        `clock_ns` returns the steady time, `wall_ns` the time of day, and `clock` monotonic seconds. Without an `epoch`, the
+        entries have no position. `on_fatal` is called with any unexpected exception, after which nothing more is logged.
         """
         self._replicator = replicator
         self._txn = txn
@@ -212,6 +213,7 @@ class Writes:
         self._clock = clock
         self._limits = limits
         self._conditions = conditions
+        self._epoch = epoch
         self._restart = restart or Restart()
         self._on_fatal = on_fatal
         self._work: dict[int, Work] = {}  # the work of each batch in progress, by the number of its last entry
@@ -453,9 +455,9 @@ class Writes:
         batch, work = self._gather()
         if not batch:
             return
-        if skip is not None and (taker := next((queued for queued in batch if may_take_numbers(queued.item.op)), None)):
+        if skip is not None:
             # All volumes share the counters, so the skip must be in the batch's first entry.
-            batch.insert(0, _QueuedOp(Item(0, 0, 0, skip), None, self._restart.on_result, taker.volume))
+            batch.insert(0, _QueuedOp(Item(0, 0, 0, skip), None, self._restart.on_result, batch[0].volume))
         if not self._in_progress:
             self._progress_s = self._clock()
         entries = []
@@ -510,8 +512,9 @@ class Writes:
         # without a flagged entry.
         switched = self._switched in self._in_progress
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
-        payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns)
-        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, switched, wall_ns)
+        epoch = self._epoch if formats.has_positions(self._txn) else 0
+        payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns, epoch)
+        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, switched, wall_ns, epoch)
         self._replicator.submit(payload, hint, partial(self._answer, number))
 
     # --- results ---

@@ -26,6 +26,8 @@ NEWEST: Final = 10
 STABLE_COOKIES: Final = 10
 #: From this format on, the record of a session has its timers.
 SESSION_TIMERS: Final = 10
+#: From this format on, entries have an epoch, and the state has a position.
+POSITIONS: Final = 10
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
 LEASED: Final = STABLE_COOKIES
 
@@ -63,3 +65,11 @@ def listing_bound(txn: ReadTxn, directory: Inode) -> int:
     Before STABLE_COOKIES, a replaced name gets a new cookie, so a listing with an end would miss it.
     """
     return directory.next_cookie if of_state(txn) >= STABLE_COOKIES else 0
+
+
+def has_positions(txn: ReadTxn) -> bool:
+    """Whether new entries get a position. A damaged format gives False, so that the entry that repairs it can be logged."""
+    try:
+        return of_state(txn) >= POSITIONS
+    except CorruptState:
+        return False

@@ -13,6 +13,7 @@ from keelfs.core import codec, keys, quarantine, receipts
 from keelfs.core.access import grant, grant_table, revoked_tokens
 from keelfs.core.cluster import backups, formats, mirror, moves, positions, succession
 from keelfs.core.cluster import catalog as groups
+from keelfs.core.cluster.history import decode_record as decode_position
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import use_pages
@@ -178,6 +179,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.CHANGED: RecordKind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.USE_PAGE: _exactly(_U32 + _U64, _value(use_pages.decode)),
     keys.CLOCK_STEPS: _exactly(_U32, _value(clock.decode)),
+    keys.POSITION: RecordKind(_U32, _U32 + _U64, decode_position),
     keys.RECEIPT_GENERATION: _exactly(_U32, _value(receipts.decode_generation)),
     keys.RECEIPT: _exactly(_U32 + _U64 + 1 + receipts.HASH_BYTES, receipts.decode),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),

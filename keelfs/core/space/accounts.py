@@ -202,8 +202,9 @@ class OpenAccounts:
         self._owners = {key: account for key, account in self._owners.items() if not key.startswith(keys.owners(number))}
         self._volumes.pop(number, None)
         self._charged.clear()
-        for key in [key for key, _ in self._txn.scan(keys.owners(number))]:
-            self._txn.delete(key)
+        for prefix in (keys.owners(number), keys.position(number)):
+            for key in [key for key, _ in self._txn.scan(prefix)]:
+                self._txn.delete(key)
         self._txn.delete(keys.ledger(number))
         self._txn.delete(keys.clock_steps(number))
         if self._txn.get(budget := keys.budget(keys.ledger(number))) is not None:
