@@ -204,6 +204,7 @@ class Server:
             on_failure.callback(store.close)
             try:
                 machine.require_format(store)
+                mirror.require_whole(store)
             except CorruptState as error:
                 raise StoreVersion(str(error)) from error
             self._check_original()

@@ -466,7 +466,6 @@ class Record(_message.Message):
     ERRNOS_FIELD_NUMBER: _builtins.int
     NUMBERS_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
-    COUNTERS_FIELD_NUMBER: _builtins.int
     SHOWS_DAMAGE_FIELD_NUMBER: _builtins.int
     STEP_NUMBERS_FIELD_NUMBER: _builtins.int
     UNCHANGED_STEPS_FIELD_NUMBER: _builtins.int
@@ -497,10 +496,6 @@ class Record(_message.Message):
         """The positions of the items that changed nothing, because they had already taken effect."""
 
     @_builtins.property
-    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """If the entry is `switched`, the state's counters before it."""
-
-    @_builtins.property
     def step_numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Like `numbers`, for the steps of all runs that succeeded and are not in `unchanged`, one run after the other."""
 
@@ -520,14 +515,13 @@ class Record(_message.Message):
         errnos: _abc.Iterable[_builtins.int] | None = ...,
         numbers: _abc.Iterable[_builtins.int] | None = ...,
         unchanged: _abc.Iterable[_builtins.int] | None = ...,
-        counters: _abc.Iterable[_builtins.int] | None = ...,
         shows_damage: _builtins.bool = ...,
         step_numbers: _abc.Iterable[_builtins.int] | None = ...,
         unchanged_steps: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -805,7 +799,6 @@ class MirrorStatusReply(_message.Message):
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
-    VOLUMES_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     SOURCE_INDEX_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
@@ -888,10 +881,6 @@ class MirrorStatusReply(_message.Message):
     unfinished: _builtins.str
     """What a switchover still lacks, and what to do about it. Empty if nothing."""
     @_builtins.property
-    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The mirrored volumes. Empty means all."""
-
-    @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each VOLUME or VOLUME/PATH whose data is copied. Empty means all."""
 
@@ -907,7 +896,6 @@ class MirrorStatusReply(_message.Message):
         source_cluster: _builtins.str = ...,
         through: _builtins.str = ...,
         site: _builtins.str = ...,
-        volumes: _abc.Iterable[_builtins.str] | None = ...,
         index: _builtins.int = ...,
         source_index: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
@@ -936,7 +924,7 @@ class MirrorStatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1318,7 +1306,6 @@ class KnownMirror(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     ANNOUNCED_FIELD_NUMBER: _builtins.int
-    IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     LACKS_FIELD_NUMBER: _builtins.int
@@ -1345,8 +1332,6 @@ class KnownMirror(_message.Message):
     """An ID that all Raft groups of the mirror share: the cluster ID with which its first group was created."""
     announced: _builtins.bool
     """Whether it is being created, and its server has not reported yet."""
-    in_part: _builtins.bool
-    """Whether it has the metadata of only some volumes."""
     own_store: _builtins.bool
     """Whether it has its own store."""
     trouble: _builtins.str
@@ -1373,7 +1358,6 @@ class KnownMirror(_message.Message):
         through: _builtins.str = ...,
         site: _builtins.str = ...,
         announced: _builtins.bool = ...,
-        in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
         lacks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
@@ -1381,7 +1365,7 @@ class KnownMirror(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "through", b"through", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "through", b"through", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1523,7 +1507,7 @@ class ReportRequest(_message.Message):
     announced: _builtins.bool
     """Whether it is being created, and its server has not reported yet."""
     in_part: _builtins.bool
-    """Whether it has the metadata of only some volumes."""
+    """Whether it has only some volumes. Only mirrors of version 0.4.0 report this."""
     own_store: _builtins.bool
     """Whether it has its own store."""
     trouble: _builtins.str

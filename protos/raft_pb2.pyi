@@ -29,15 +29,12 @@ class LogEntry(_message.Message):
     NOW_NS_FIELD_NUMBER: _builtins.int
     ITEMS_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
-    SWITCHED_FIELD_NUMBER: _builtins.int
     WALL_NS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     now_ns: _builtins.int
     """The steady time, which the proposer sets once."""
     volume: _builtins.int
     """The volume of all items. 0 means none in particular, and 2^32 - 1 a volume that they create."""
-    switched: _builtins.bool
-    """The previous entry belongs to another volume, or is unknown."""
     wall_ns: _builtins.int
     """The proposer's time of day, which files get. 0 means the same as `now_ns`."""
     epoch: _builtins.int
@@ -52,13 +49,12 @@ class LogEntry(_message.Message):
         now_ns: _builtins.int = ...,
         items: _abc.Iterable[Global___Item] | None = ...,
         volume: _builtins.int = ...,
-        switched: _builtins.bool = ...,
         wall_ns: _builtins.int = ...,
         epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "items", b"items", "now_ns", b"now_ns", "switched", b"switched", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "items", b"items", "now_ns", b"now_ns", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -618,8 +614,6 @@ class MirrorRecord(_message.Message):
     PREVIOUS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
-    NOW_NS_FIELD_NUMBER: _builtins.int
-    COUNTERS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The record's index at the source."""
     previous: _builtins.int
@@ -627,13 +621,7 @@ class MirrorRecord(_message.Message):
     digest: _builtins.bytes
     """As in keelfs.changelog.v1.Record."""
     payload: _builtins.bytes
-    """An encoded LogEntry. It is empty for volumes that this mirror does not have."""
-    now_ns: _builtins.int
-    """The time of a record without a payload."""
-    @_builtins.property
-    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """As in keelfs.changelog.v1.Record."""
-
+    """An encoded LogEntry."""
     def __init__(
         self,
         *,
@@ -641,12 +629,10 @@ class MirrorRecord(_message.Message):
         previous: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         payload: _builtins.bytes = ...,
-        now_ns: _builtins.int = ...,
-        counters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "index", b"index", "now_ns", b"now_ns", "payload", b"payload", "previous", b"previous"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "index", b"index", "payload", b"payload", "previous", b"previous"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1837,7 +1823,7 @@ class NoteMirror(_message.Message):
     announced: _builtins.bool
     """It is being created, and its server has not reported yet."""
     in_part: _builtins.bool
-    """It has the metadata of only some volumes."""
+    """It has only some volumes. Only mirrors of version 0.4.0 report this."""
     own_store: _builtins.bool
     """It has an object store of its own."""
     @_builtins.property

@@ -699,8 +699,7 @@ class MirrorRecord(Op):
     previous: int
     digest: bytes
     payload: bytes
-    entry: Entry  # has no items if no source entry after `previous`, up to this one, concerns a mirrored volume
-    counters: tuple[int, ...] = ()  # the source's counters before the entry (volumes.py), if `entry.switched` is set
+    entry: Entry
 
 
 @operation("turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
@@ -810,7 +809,7 @@ class Entry(NamedTuple):
     """One entry of the log.
 
     `now_ns` is the steady time. `wall_ns` is the time of day, or 0 if it equals the steady time. All items belong to `volume`,
-    or to no volume (volumes.CLUSTER). `switched` is set if the previous entry's volume is different or unknown.
+    or to no volume (volumes.CLUSTER).
     `epoch` names the leadership that has logged the entry, or is 0 if the entry has no position (cluster/history.py).
     """
 
@@ -818,6 +817,5 @@ class Entry(NamedTuple):
     now_ns: int
     items: tuple[Item, ...]
     volume: int = 0
-    switched: bool = False
     wall_ns: int = 0
     epoch: int = 0

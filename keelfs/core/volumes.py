@@ -1,17 +1,15 @@
-"""Determines whether an operation or key belongs to one volume or to the whole cluster. This allows a mirror to have only some
-volumes.
+"""Determines whether an operation or key belongs to one volume or to the whole cluster.
 
 Rules
  - Volumes share nothing but the counters (keys.COUNTER), the time, and the cluster's own records (keys.META and the positions
    of mirrors). No operation on one volume reads or writes keys of another.
- - All operations of an entry belong to one volume, or to none (writes.py). So an entry has the same effect, byte for byte, if
-   the other volumes are missing, provided that the counters have the same values.
+ - All operations of an entry belong to one volume, or to none (writes.py). So a volume can be frozen, put into quarantine
+   or moved to another Raft group without the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from keelfs.core import codec, keys, numbers
@@ -23,14 +21,11 @@ from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: The pseudo volume of cluster-wide operations and keys. Every mirror has these, whichever volumes it mirrors.
+#: The pseudo volume of cluster-wide operations and keys.
 CLUSTER: Final = 0
 
 #: The pseudo volume of an operation that creates a volume.
 NEW: Final = 2**32 - 1
-
-#: The number of keys to read at a time.
-_PAGE: Final = 5000
 
 # --- operations -------------------------------------------------------------------------------------------------------
 
@@ -201,19 +196,6 @@ def narrowed(prefix: bytes, volume: int) -> bytes:
     return prefix + volume.to_bytes(4) if _OWNERS[prefix] is _by_volume else prefix
 
 
-def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
-    """Delete the keys of all volumes except `volumes`. Yields after each step, so that the caller may commit."""
-    retained_volumes = {CLUSTER, *volumes}
-    for prefix in _OWNERS:
-        after = b""
-        while pairs := list(islice(txn.scan(prefix, after), _PAGE)):
-            after = pairs[-1][0]
-            for key, value in pairs:
-                if of_key(txn, key, value) not in retained_volumes:
-                    drop(txn, key, value)
-            yield
-
-
 def drop(txn: WriteTxn, key: bytes, value: bytes) -> None:
     """Delete a key of a volume that leaves this state. For a chunk, delete its slices' keys too, but free no objects."""
     for slice_ref in extents.slices(history.chunk_of(key, value) or extents.EMPTY):
@@ -236,10 +218,3 @@ def drop_record(txn: WriteTxn, volume: int) -> None:
 def counters(txn: ReadTxn) -> tuple[int, ...]:
     """Return the next number of each kind, in the order of keys.FIRST_NUMBER."""
     return tuple([numbers.counter(txn, key) for key in keys.FIRST_NUMBER])
-
-
-def set_counters(txn: WriteTxn, next_numbers: Sequence[int]) -> None:
-    """Set the counters to the values that they have in another cluster."""
-    for key, number in zip(keys.FIRST_NUMBER, next_numbers, strict=True):
-        if numbers.counter(txn, key) != number:
-            txn.put(key, codec.encode_counter(number))

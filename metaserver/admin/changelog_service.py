@@ -113,9 +113,6 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
     async def _source_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
         """Yield the records that this mirror received from its source, unchanged. Raises AdminError when it has no more."""
-        mirror_info = mirror.find(self._txn)
-        if mirror_info is not None and mirror_info.volumes:
-            raise AdminError(errno.EAGAIN, "nothing-more", "this mirror has only some of its source's volumes")
         feed = ChainedFeed(request.source_cluster, request.after, request.digest)
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
             report, batch = self._leadership.source_report(), changelog_pb2.Batch()

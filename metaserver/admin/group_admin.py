@@ -9,7 +9,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core.cluster import catalog, positions
+from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST, Place, PlaceAction
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.metaserver.admin.base_service import answering
@@ -76,12 +76,7 @@ class GroupAdmin(ClusterAdmin):
             for member in members.values()
             for address in (member.client, member.admin, member.peer)
         ]
-        in_part = ", ".join(
-            position.cluster[:8] for position in positions.all_positions(self._txn) if position.holdings.in_part and not groups
-        )
         refusals = {
-            f"the mirror {in_part} was created with --volume, and cannot follow several Raft groups. Stop it, and run `keelfs "
-            "mirror forget`; a new mirror with --store and --only copies the data of single volumes": in_part,
             f"a cluster has at most {GROUPS_MAX} Raft groups": number > GROUPS_MAX,
             f"there is no Raft group {number}; `keelfs cluster group list` shows them": number > max(len(groups), FIRST) + 1,
             "the first Raft group is on all nodes; change them with `keelfs cluster add`": number == FIRST and nodes,

@@ -61,13 +61,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return self._status_of_owner(leader_state)
         reply = leader_state.status(mirror_info)
         reply.epoch, reply.site = succession.epoch(self._txn), mirror_info.site or self._resources.cluster_id()
-        reply.volumes.extend(self._names(mirror_info))
         reply.only.extend(await leader_state.copying.names(mirror_info))
         return reply
-
-    def _names(self, mirror_info: mirror.Mirror) -> list[str]:
-        """Return the names of the mirrored volumes, or an empty list if this cluster mirrors all volumes of its source."""
-        return [volume.name for volume in reads.volumes(self._txn) if volume.id in mirror_info.volumes]
 
     def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
         """Return the status of a cluster that is not a mirror, including its predecessor and its successor as the owner."""
@@ -98,10 +93,6 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 # Already promoted. Report success, so that a repeated command continues with its remaining steps.
                 return changelog_pb2.PromoteReply(index=predecessor.index, epoch=predecessor.epoch)
             return await self._take_back(leader_state, force=request.force)
-        if mirror_info.volumes:
-            names = ", ".join(self._names(mirror_info)) or "volumes that are gone"
-            text = f"this mirror has only {names}, and cannot be promoted; promote a mirror of all volumes"
-            raise AdminError(errno.EINVAL, "in-part", text)
         if mirror_info.halted and not request.force:
             raise AdminError(errno.EIO, "halted", f"{mirror_info.halted}; use --force to promote with the data that is here")
         if not request.force:

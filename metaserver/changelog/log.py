@@ -69,7 +69,6 @@ class MemoryRecord(NamedTuple):
     step_numbers: list[int]
     unchanged_steps: list[int]
     facts: list[changelog_pb2.HistoryFact]
-    counters: tuple[int, ...]
     shows_damage: bool
 
 
@@ -140,7 +139,6 @@ class Changelog:
         items: Sequence[Item],
         results: Sequence[Result],
         digest: bytes,
-        counters: tuple[int, ...] = (),
         versions_ahead: int = 0,
         *,
         shows_damage: bool = False,
@@ -148,7 +146,6 @@ class Changelog:
         """Add the record of an applied entry.
 
         - `digest` covers all changes up to this entry.
-        - `counters` are the state's counters before the entry, which mirrors need (see MirrorRecord).
         - `versions_ahead` is the offset from the entry's index to its version (succession.py).
         - `shows_damage` is set if the entry found or repaired damage (replica/damage.py).
 
@@ -189,7 +186,6 @@ class Changelog:
                 step_inodes and [inode[_INO] for inode in step_inodes],
                 step_inodes and [position for position, inode in enumerate(step_inodes) if inode[_VERSION] != version],
                 self.history.learn(index, items, results),
-                counters,
                 shows_damage,
             )
         )
@@ -374,8 +370,6 @@ def _encode(run: Sequence[MemoryRecord]) -> bytes:
         if fresh.step_numbers:
             record.step_numbers.extend(fresh.step_numbers)
             record.unchanged_steps.extend(fresh.unchanged_steps)
-        if fresh.counters:
-            record.counters.extend(fresh.counters)
         if fresh.shows_damage:
             record.shows_damage = True
     return records.SerializeToString()

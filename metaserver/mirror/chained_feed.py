@@ -71,7 +71,6 @@ class ChainedFeed:
                                 previous=source_record.previous,
                                 payload=source_record.payload,
                                 digest=source_record.digest,
-                                counters=source_record.counters,
                             )
                     case "turn_mirror":
                         self._ended = self._found_start

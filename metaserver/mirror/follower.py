@@ -17,7 +17,6 @@ import contextlib
 import errno
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 import grpc
@@ -206,12 +205,12 @@ class Follower:
                 if not batch.trouble:
                     self._followed_s = self.source_report.at_s
                 if batch.last:
-                    await self._apply_batch(batch, position)
+                    await self._apply_batch(batch)
 
-    async def _apply_batch(self, batch: changelog_pb2.Batch, position: mirror.Mirror) -> None:
+    async def _apply_batch(self, batch: changelog_pb2.Batch) -> None:
         """Log and apply a batch of the source's records. Raises _Replaced at a fence, and _Halted if the mirror halts."""
         raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
-        entries = group_into_entries(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, position))
+        entries = group_into_entries(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records))
         next_entry = next(entries, None)
         while next_entry is not None:
             fence = _fence(next_entry[0])
@@ -270,22 +269,11 @@ def _fence(item: Item) -> Fence | None:
     return first[0].op if first and isinstance(first[0].op, Fence) else None
 
 
-def _mirrored(records: Iterable[changelog_pb2.Record], position: mirror.Mirror) -> Iterator[MirrorRecord]:
-    """The source's records in the form in which this mirror applies them. Consecutive empty records are merged into one."""
-    empty: MirrorRecord | None = None
+def _mirrored(records: Iterable[changelog_pb2.Record]) -> Iterator[MirrorRecord]:
+    """Convert the source's records to the operations that apply them."""
     for record in records:
         entry = log_format.decode_entry(record.index, record.payload)
-        counters = tuple(record.counters)
-        filtered = mirror.filter_record(position, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
-        if not filtered.payload:
-            empty = replace(filtered, previous=empty.previous) if empty is not None else filtered
-            continue
-        if empty is not None:
-            yield empty
-            empty = None
-        yield filtered
-    if empty is not None:
-        yield empty
+        yield MirrorRecord(record.previous, record.digest, record.payload, entry)
 
 
 def group_into_entries(txn: ReadTxn, records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:

@@ -34,6 +34,7 @@ _log = get_logger(__name__)
 NOTE_S: Final = 10.0
 GRACE_S: Final = 60.0
 _TROUBLE_CHARS_MAX: Final = 500
+IN_PART: Final = "has only some volumes, which this version does not support; replace it, and run `keelfs mirror forget`"
 
 
 class _LastReport(NamedTuple):
@@ -157,7 +158,7 @@ class Mirrors:
         for progress in self.progress():
             message = _to_message(self._txn, progress, self._last_record())
             if message.has_reported:
-                message.trouble = self._last_reports[progress.cluster].trouble
+                message.trouble = message.trouble or self._last_reports[progress.cluster].trouble
             else:
                 message.silent_ms = int((now_s - self._began_s) * 1000)
                 if not message.announced:  # the mirror may have been down since its last logged report
@@ -224,9 +225,9 @@ def _to_message(txn: ReadTxn, progress: MirrorProgress, newest: int) -> changelo
         lapsed=progress.lapsed,
         site=holdings.site or progress.cluster,
         announced=holdings.announced,
-        in_part=holdings.in_part,
         own_store=holdings.own_store,
-        covers=holdings.covers,
+        covers=() if holdings.in_part else holdings.covers,
+        trouble=f"it {IN_PART}" if holdings.in_part else "",
     )
 
 

@@ -69,11 +69,7 @@ async def switch_source(resources: ServerResources, proposing: asyncio.Lock, sou
                 ops = [item.op for item in log_format.decode_entry(record.index, record.payload).items]
                 if record.index < owner.at:
                     current = mirror.find(resources.store)
-                    missing = [
-                        mirror.filter_record(current, op)
-                        for op in ops
-                        if type(op) is MirrorRecord and current and _lacks(current, op)
-                    ]
+                    missing = [op for op in ops if type(op) is MirrorRecord and current and _lacks(current, op)]
                     await _propose(resources, missing)
                     continue
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:

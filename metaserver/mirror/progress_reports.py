@@ -84,7 +84,7 @@ class Reports:
             now_ns=now_ns,
             through=self._intermediate.source if self._intermediate is not None else "",
             trouble=self._stall_reason(position),
-            **mirror.holdings(txn, position)._asdict(),
+            **mirror.holdings(position)._asdict(),
         )
         self.uses.fill(request)
         self.trouble = failure = await self._send(self._source, request)

@@ -27,8 +27,7 @@ class MirrorCoverage(NamedTuple):
     """A mirror with its own copy of a volume.
 
     The mirror lacks at most the last `lacks_s` seconds of changes to metadata and data. This bound is for the whole Raft group.
-    `lacks_s` is None if older data is missing too; `mirror.lacks` then has the details. If `mirror.in_part` is set, the mirror
-    cannot be promoted, and the volume can be recovered from it only with a dump.
+    `lacks_s` is None if older data is missing too; `mirror.lacks` then has the details.
     """
 
     mirror: changelog_pb2.KnownMirror
@@ -52,5 +51,5 @@ def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> Mir
     return min(coverages, key=_rank, default=None)
 
 
-def _rank(coverage: MirrorCoverage) -> tuple[float, bool]:
-    return math.inf if coverage.lacks_s is None else coverage.lacks_s, coverage.mirror.in_part
+def _rank(coverage: MirrorCoverage) -> float:
+    return math.inf if coverage.lacks_s is None else coverage.lacks_s

@@ -66,7 +66,6 @@ class Proposal(NamedTuple):
     now_ns: int
     items: tuple[Item, ...]
     volume: int = volumes.CLUSTER
-    switched: bool = False
     wall_ns: int = 0
     epoch: int = 0
 
@@ -102,17 +101,6 @@ class StateCapture:
         view, self._view = self._view, None
         if view is not None:
             view.close()
-
-
-def _readable_counters(txn: ReadTxn) -> tuple[int, ...]:
-    """Return the counters for a changelog record, or none if one is damaged.
-
-    Only a mirror of some volumes needs them. If it assigns other numbers without them, its digest differs and it halts.
-    """
-    try:
-        return volumes.counters(txn)
-    except CorruptState:
-        return ()
 
 
 class Applier:
@@ -181,7 +169,6 @@ class Applier:
             entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
             work = Application(store, self._apply, entry, may_pause=self._may_pause)
         entry = work.entry
-        counters = _readable_counters(store) if entry.switched and changelog is not None else ()
         has_failed = False
         # Prefetch each entry at most once, so that it makes progress even if its pages are evicted again.
         may_be_cold = index != self._prefetched_index
@@ -209,9 +196,7 @@ class Applier:
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:
             now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
-            changelog.append(
-                index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead, shows_damage=shows_damage
-            )
+            changelog.append(index, term, now_ns, payload, entry.items, results, store.digest, ahead, shows_damage=shows_damage)
         if self.observers is not None:
             if shows_damage:
                 self.observers.on_damage(index)

@@ -41,8 +41,7 @@ def _set_quota(m: raft_pb2.SetQuota) -> ops.Op:
 
 
 def _mirror_record(m: raft_pb2.MirrorRecord) -> ops.Op:
-    entry = decode_entry(m.index, m.payload) if m.payload else ops.Entry(m.index, m.now_ns, ())
-    return ops.MirrorRecord(m.previous, m.digest, m.payload, entry, tuple(m.counters))
+    return ops.MirrorRecord(m.previous, m.digest, m.payload, decode_entry(m.index, m.payload))
 
 
 def _turn_mirror(m: raft_pb2.TurnMirror) -> ops.Op:
@@ -175,9 +174,6 @@ def _write_grow_clone(m: raft_pb2.GrowClone, op: ops.GrowClone) -> None:
 
 def _write_mirror_record(m: raft_pb2.MirrorRecord, op: ops.MirrorRecord) -> None:
     m.index, m.previous, m.digest, m.payload = op.entry.index, op.previous, op.digest, op.payload
-    m.counters.extend(op.counters)
-    if not op.payload:
-        m.now_ns = op.entry.now_ns
 
 
 def _write_turn_mirror(m: raft_pb2.TurnMirror, op: ops.TurnMirror) -> None:
@@ -261,19 +257,18 @@ def decode_entry(index: int, payload: bytes) -> ops.Entry:
     except DecodeError as error:
         raise CorruptState(f"log entry {index} is not a valid LogEntry ({len(payload)} bytes)") from error
     items = tuple([_decode_item(item) for item in logged.items])
-    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched, logged.wall_ns, logged.epoch)
+    return ops.Entry(index, logged.now_ns, items, logged.volume, logged.wall_ns, logged.epoch)
 
 
 def encode_payload(
     now_ns: int,
     items: Iterable[_Logged],
     volume: int = volumes.CLUSTER,
-    switched: bool = False,
     wall_ns: int = 0,
     epoch: int = 0,
 ) -> bytes:
     """Encode one log entry. A client's item is stored as its encoded request."""
-    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched, wall_ns=wall_ns, epoch=epoch)
+    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, wall_ns=wall_ns, epoch=epoch)
     add = logged.items.add
     for fields in items:
         item, request = fields[0], fields[1]

@@ -4,7 +4,7 @@ Rules
  - Operations that arrive in one turn of the event loop share an entry, up to its limits of size and work. While the log is
    busy or has enough entries in progress, operations wait and form the next ones, so they share the cost of a sync.
  - The entries in progress have at most WORK_MAX of work together, plus their last operation (limits/work.py).
- - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
+ - An entry has operations of one volume only, because quarantines, moves and positions concern single volumes.
  - Entries get their time (node_time.py) and their epoch (core/cluster/history.py) here.
  - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`overtakes`) go
    first in the next entry, and their work is not estimated. With `can_wait`, they wait briefly to share an entry with other
@@ -218,8 +218,6 @@ class Writes:
         self._on_fatal = on_fatal
         self._work: dict[int, Work] = {}  # the work of each batch in progress, by the number of its last entry
         self._costly_until_s: dict[int, float] = {}  # by volume
-        self._last_volume = -1  # the volume of the newest entry, or -1 if unknown
-        self._switched = -1  # the number of the first entry after the last change of volume
         self._queue: deque[_QueuedOp] = deque()
         self._deferred: list[_QueuedOp] = []  # background operations
         self._deferral = Alarm(self._schedule)
@@ -505,16 +503,10 @@ class Writes:
         return next_batch, work
 
     def _submit_entry(self, number: int, volume: int, batch: list[_QueuedOp]) -> None:
-        if volume != self._last_volume:
-            self._last_volume, self._switched = volume, number
-        # `switched` flags an entry whose predecessor may belong to another volume. The log may still refuse the first entry of
-        # this volume. So until that entry is answered, its successors are flagged too. Otherwise the log could change volumes
-        # without a flagged entry.
-        switched = self._switched in self._in_progress
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
         epoch = self._epoch if formats.has_positions(self._txn) else 0
-        payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns, epoch)
-        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, switched, wall_ns, epoch)
+        payload = log_format.encode_payload(now_ns, batch, volume, wall_ns, epoch)
+        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, wall_ns, epoch)
         self._replicator.submit(payload, hint, partial(self._answer, number))
 
     # --- results ---
@@ -526,9 +518,6 @@ class Writes:
         if batch is None:
             return  # this node no longer leads, and the callers already have an error
         self._progress_s = self._clock()
-        if isinstance(outcome, ReplicationError):
-            # The failed entry may or may not be in the log, so the volume of the log's last entry is now unknown.
-            self._last_volume = -1
         try:
             if isinstance(outcome, Refused):
                 self._refuse(batch, outcome)

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -30,7 +29,6 @@ from keelfs.core.write_buffer import merge
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_store import MAP_BYTES, DiskReader, LmdbStore, StoreStat
 from keelfs.metaserver.store.overlay import ABSENT, Overlay
-from keelfs.metaserver.store.pacing import STRETCH_KEYS
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
 from keelfs.metaserver.store.residency import ResidentReads
 from keelfs.metaserver.store.spool import Spool
@@ -262,20 +260,6 @@ class LayeredStore:
             if layer is not None and layer.changes:
                 merged = merge(iter(sorted(layer.changes.items())), merged)
         return merged
-
-    def rewrite_compacted(self) -> None:
-        """Write the state into a new, compact file, after most of it was deleted. Blocks. Raises StoreError, which leaves the
-        state unchanged."""
-        incoming = self.receive(self.index_applied, self.digest)
-        try:
-            pairs = self.full_scan()
-            while run := list(islice(pairs, STRETCH_KEYS)):
-                incoming.add(run)
-            incoming.finish()
-            self.adopt(incoming)
-        except BaseException:
-            incoming.discard()
-            raise
 
     def stat(self) -> StoreStat:
         """Return statistics of the data on disk."""

@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.core import keys, machine, quarantine, reads
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import mirror, moves
 from keelfs.core.data import extents
 from keelfs.core.entry import Repair
 from keelfs.core.model import KeyChange
@@ -194,6 +194,7 @@ class StoppedNode:
             with translating_errors(directory):
                 self._store = LayeredStore(LmdbStore.open(directory / STATE_NAME, create=False, readahead=True))
                 self._open.callback(self._store.close)
+                mirror.require_whole(self._store)
                 if self.is_current:
                     options = ClusterOptions(raft_log=RaftLogOptions(WalOptions(segment_bytes=_SEGMENT_BYTES)))
                     running = running_alone(directory, Applier(self._store, waived=waivers.load(directory)), options)

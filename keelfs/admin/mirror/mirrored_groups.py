@@ -52,12 +52,9 @@ def await_first_copy(client: AdminClient) -> None:
 
 def missing(statuses: GroupStatuses) -> Iterator[str]:
     """Yield a message for each group that does not respond."""
-    first = statuses[FIRST]
     for group, status in statuses.items():
         if isinstance(status, ClientError):
-            partial = "a mirror that was created with --volume cannot follow several Raft groups; create one of all volumes"
-            reason = partial if not isinstance(first, ClientError) and first.volumes else status
-            yield f"Raft group {group} is missing or down here, with all its volumes: {reason}"
+            yield f"Raft group {group} is missing or down here, with all its volumes: {status}"
 
 
 def gaps(statuses: GroupStatuses) -> Iterator[str]:

@@ -5,8 +5,6 @@ directory that is in use (by a mirror that is too far behind, or by a replaced s
 is complete beside it. Then its server is stopped, the old directory is renamed, and the new one takes its place. Nothing is
 deleted.
 
-A mirror may be limited to some volumes. The others are then removed from the copy.
-
 Copying a mirror creates another mirror of the same source. It registers with that source, but receives the records through the
 first mirror.
 """
@@ -17,7 +15,7 @@ import contextlib
 import errno
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import NamedTuple
@@ -36,7 +34,6 @@ from keelfs.core import keys, machine
 from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import mirror
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.core.volumes import keep_only
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects.object_store import ObjectStoreError, store_errors
@@ -69,7 +66,6 @@ class _Plan(NamedTuple):
 
     site: str
     own: OwnStore | None
-    volumes: tuple[int, ...] = ()
 
 
 def create(
@@ -79,22 +75,19 @@ def create(
     connect: Connect,
     progress: Progress = silent,
     own: OwnStore | None = None,
-    chosen: Collection[str] = (),
 ) -> int:
     """Create the mirror, and return the source's index at which it begins.
 
-    `chosen` names the volumes to mirror; empty means all. Raises ClientError; calling again starts over.
+    Raises ClientError; calling again starts over.
     """
     node_directory.check_settings(data, settings)
     clients = source.each_group()
-    _require_one_group(chosen if len(clients) > 1 else ())
     for group, client in clients.items():
         with groups.errors_with_group(group, clients):
             _require_followable(client)
-    volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
         mirror_store.take_ownership(own.url, _title(settings), source.volumes(), adopt=own.adopt)
-    plan = _Plan(node_directory.begin_restore(data), own, volumes)
+    plan = _Plan(node_directory.begin_restore(data), own)
     with node_directory.translating_errors(data):
         copy_guard.protect(data)  # the directory may be copied before its first start
     for group, client in list(clients.items())[1:]:
@@ -134,19 +127,6 @@ def reuse_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStor
     return None
 
 
-def _require_one_group(chosen: Collection[str]) -> None:
-    """Raise ClientError if volumes were chosen, which a source with several Raft groups does not support.
-
-    The catalog's entries can read the keys of any volume, so a partial mirror would compute different results than its source.
-    """
-    if chosen:
-        raise ClientError(
-            "a mirror with --volume cannot follow a cluster with several Raft groups. Create a mirror of all volumes; with "
-            "--store and --only, it copies the data of single volumes",
-            exit_code=ExitCode.USAGE,
-        )
-
-
 def add_group(
     first_group: AdminClient, data: Path, settings: NodeSettings, group: int, connect: Connect, progress: Progress
 ) -> int:
@@ -157,7 +137,6 @@ def add_group(
     status = first_group.mirror_status()
     if not status.is_mirror or group == FIRST:
         raise ClientError("--group adds a further Raft group to a running mirror", exit_code=ExitCode.USAGE)
-    _require_one_group(status.volumes)
     plan = _Plan(status.site, OwnStore(status.store, tuple(status.only_by_inode)) if status.store else None)
     with connect(status.through or status.source) as source:
         client = source.of_group(group)
@@ -168,7 +147,7 @@ def add_group(
 
 
 def _require_followable(source: AdminClient) -> None:
-    """Raise ClientError if the cluster cannot be a source: it is halted, replaced, or mirrors only some volumes."""
+    """Raise ClientError if the cluster cannot be a source: it is halted or replaced."""
     status = source.mirror_status()
     if status.halted:
         raise ClientError(
@@ -180,18 +159,12 @@ def _require_followable(source: AdminClient) -> None:
             f"the cluster in --source was replaced; mirror its successor, with --source-admin {status.replaced_by}",
             exit_code=ExitCode.USAGE,
         )
-    if status.volumes:
-        raise ClientError(
-            f"the cluster in --source is a mirror of only {', '.join(status.volumes)}; give its source instead: "
-            f"{status.source}",
-            exit_code=ExitCode.USAGE,
-        )
 
 
 def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Connect, progress: Progress, plan: _Plan) -> int:
     """Create the mirror of one Raft group."""
     status = source.mirror_status()
-    own, volumes = plan.own, plan.volumes
+    own = plan.own
     addresses = [member.admin for member in source.members().members if member.admin]
     cluster = node_directory.begin_restore(data)
     newest = source.changelog_stat()
@@ -206,7 +179,6 @@ def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Co
             node=NODE + settings.name if settings.tls is not None else "",
             site=plan.site,
             announced=True,
-            in_part=bool(volumes),
             own_store=own is not None,
         )
         owner.report_mirror(report)
@@ -221,12 +193,9 @@ def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Co
         store_record = (
             mirror.MirrorStoreRecord(own.url, record.index, record.now_ns, only=own.only) if own is not None else None
         )
-        store.put(keys.MIRROR, mirror.encode(record._replace(store=store_record, volumes=volumes, site=plan.site)))
-        _checkpoint(store)
-        if volumes:
-            for _ in keep_only(store, volumes):
-                _checkpoint(store)
-            store.rewrite_compacted()
+        store.put(keys.MIRROR, mirror.encode(record._replace(store=store_record, site=plan.site)))
+        store.mark_applied(store.index_applied)
+        store.checkpoint()
 
     file = data.with_name(f".{data.name}.image")
     try:
@@ -234,11 +203,6 @@ def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Co
         return node_directory.restore(file, data, settings, prepare=become_mirror).index
     finally:
         file.unlink(missing_ok=True)
-
-
-def _checkpoint(store: LayeredStore) -> None:
-    store.mark_applied(store.index_applied)
-    store.checkpoint()
 
 
 @contextlib.contextmanager
@@ -259,11 +223,10 @@ def renew(
     connect: Connect,
     progress: Progress = silent,
     own: OwnStore | None = None,
-    chosen: Collection[str] = (),
 ) -> RebuiltMirror:
     """Rebuild the mirror in place of a directory that is in use, and rename the old directory.
 
-    An existing mirror keeps its store and volumes unless others are given. Raises ClientError. Safe to retry.
+    An existing mirror keeps its store unless another is given. Raises ClientError. Safe to retry.
     """
     data = data.absolute()
     if not data.is_dir() or data.is_symlink() or os.path.ismount(data):
@@ -271,6 +234,7 @@ def renew(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
     node_directory.require_original(data, "Rebuilding it would let the source delete data that the original mirror needs")
+    old_mirror = node_directory.mirror_source(data)
     old_ids = {
         group: node_directory.cluster_id(group_data)
         for group, group_data in group_directory.select_directories(data, None).items()
@@ -282,12 +246,9 @@ def renew(
         shutil.rmtree(new_data)
     with failing_as(f"cannot create {new_data}"):
         new_data.mkdir(0o700)  # create it immediately: in a shared directory, another user could take the name
-    old_mirror = node_directory.mirror_source(data)
     if own is None and old_mirror is not None and old_mirror.store is not None:
         own = OwnStore(old_mirror.store.url, old_mirror.store.only, adopt=True)
-    if not chosen and old_mirror is not None:
-        chosen = [volume.name for volume in source.volumes() if volume.id in old_mirror.volumes]
-    index = create(source, new_data, settings, connect, progress, own, chosen)
+    index = create(source, new_data, settings, connect, progress, own)
     for server_data in (data, *local_plan.group_servers(data)):
         stop(server_data)
     aside = _free_name(data)

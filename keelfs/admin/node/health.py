@@ -169,8 +169,6 @@ def _mirror_findings(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[
 
 def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
     advice = "a mirror copies a new group by itself when all its nodes run; see `keelfs mirror status` and the logs there"
-    if mirror.in_part:
-        advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
     text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.admins}"
     advice += f". If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
     return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, advice)

@@ -426,7 +426,7 @@ def translating_errors(directory: Path) -> Iterator[None]:
         yield
     except Refused as error:
         raise ClientError(str(error)) from error
-    except LogCorrupt as error:
+    except (LogCorrupt, mirror.PartialMirror) as error:
         raise ClientError(f"the data in {directory} cannot be used: {error}") from error
     except ImageDamaged as error:
         raise _damaged_error(error) from error

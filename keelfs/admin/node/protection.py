@@ -121,8 +121,7 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
             unchecked_backups=status.unchecked_backups,
         )
         if (cover := site_loss.best_cover(mirrors, backup.volume)) is not None:
-            in_part = "cannot be promoted, only dumped" * cover.mirror.in_part
-            faults = (fault_of(cover.mirror) or in_part, cover.mirror.lacks.get(backup.volume, ""))
+            faults = (fault_of(cover.mirror), cover.mirror.lacks.get(backup.volume, ""))
             note = "; ".join(f"the mirror {fault}" for fault in faults if fault)
             protection = replace(protection, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
         yield protection

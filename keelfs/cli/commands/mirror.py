@@ -44,11 +44,6 @@ OnlyOption = Annotated[
     typer.Option(metavar="VOLUME[/DIRECTORY]", help="Copy only the data of this volume or directory. May be repeated."),
 ]
 
-VolumeOption = Annotated[
-    list[str] | None,
-    typer.Option("--volume", metavar="VOLUME", help="Mirror only this volume (experimental). May be repeated."),
-]
-
 
 def _source_of(data: Path) -> str:
     """Return the admin addresses of the cluster that the mirror in this directory follows. Raises ClientError."""
@@ -65,7 +60,6 @@ def create(
     source: Annotated[str, typer.Option(help="Cluster to mirror, or a mirror of it: keel:// URL or host:port of a node.")] = "",
     at: Group[NodeAddresses] = NO_NODE,
     *,
-    volume: VolumeOption = None,
     store: Annotated[str, typer.Option(help="Object store for the mirror's own copy of the data.")] = "",
     only: OnlyOption = None,
     adopt: AdoptOption = False,
@@ -94,7 +88,7 @@ def create(
     source_addresses = source_admin or ("" if source else _source_of(data))
     with client_for_node(node, source, source_addresses) as client:
         own_store = mirroring.OwnStore(store, mirror_store.resolve_selections(client, only or ()), adopt) if store else None
-        arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store, volume or ())
+        arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store)
         outcome = mirroring.renew(*arguments) if replace else mirroring.create(*arguments)
     if isinstance(outcome, mirroring.RebuiltMirror):
         _report_renewed(data, node, outcome)
@@ -188,8 +182,6 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
     fields: list[tuple[str, object]] = [*heading, ("mirrors", f"{reply.source} (cluster {reply.source_cluster})")]
     if reply.through:
         fields.append(("through", f"{reply.through}, a mirror of it"))
-    if reply.volumes:
-        fields.append(("has", f"only {', '.join(reply.volumes)}"))
     fields += [
         ("index", reply.index),
         ("behind", _lag_text(reply)),

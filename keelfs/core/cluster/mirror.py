@@ -1,7 +1,7 @@
 """Mirroring: a mirror applies the changelog records of another cluster, its source. The key MIRROR stores the progress.
 
     MIRROR    version u8 | index u64 | digest 16 | time of the last record i64 | JSON: {"cluster": ..., "source": ...,
-    "halted": ..., "store": [...], "through": ..., "volumes": [...], "site": ...}
+    "halted": ..., "store": [...], "through": ..., "volumes": [], "site": ...}
 
 Rules
  - Only the source's entries change the mirrored keys, with the source's index and time, through the same `apply`. So at source
@@ -13,9 +13,8 @@ Rules
  - A mirror may have an object store of its own. MIRROR names that store, and the index up to which all data was copied into it.
    The volumes' settings name the source's store until the mirror is promoted, and the mirror's store afterwards.
  - Records may be relayed, unchanged, by another mirror of the same source (`through`).
- - A mirror may have only some of the volumes (volumes.py). For an entry of any other volume, it only records the source's
-   progress. The entries that it does apply write the same bytes as at the source, so their digests match. Such a mirror cannot
-   be promoted.
+ - "volumes" is always empty, and stays because the key's bytes go into digests. Version 0.4.0 could mirror only the volumes
+   in that list. Such a record is never decoded, so that its state cannot pass for a whole mirror.
  - Without the key, the state is not a mirror. `EndMirror` removes the key, and from then on the cluster accepts its own writes.
  - A mirror stops before the record that fences its source (succession.py). `TurnMirror` lets it follow the promoted cluster
    instead, provided that both had applied exactly the same records, so that their states are equal.
@@ -47,7 +46,6 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn, WriteTxn
-from keelfs.core.volumes import CLUSTER, set_counters
 from keelfs.core.write_buffer import RecordingBuffer
 
 VERSION: Final = 1
@@ -56,6 +54,10 @@ VERSION: Final = 1
 _OWNERSHIP_OPS: Final = (EndMirror, TurnMirror, MirrorStore, MirrorSource, MirrorRecord)
 
 _FIXED: Final = struct.Struct(f">BQ{DIGEST_BYTES}sq")
+
+
+class PartialMirror(CorruptState):
+    """The state is that of a mirror of only some volumes, which version 0.4.0 has created."""
 
 
 class MirrorStoreRecord(NamedTuple):
@@ -95,7 +97,6 @@ class Mirror(NamedTuple):
     - `cluster`, `source`: the source's id, and the addresses of its nodes.
     - `halted`: why the mirror applies no more records; empty if it is not halted.
     - `through`: the addresses of another mirror that supplies the records; empty if the source supplies them.
-    - `volumes`: the mirrored volumes; empty means all.
     - `site`: the mirror's ID, which is the same in all its Raft groups.
     """
 
@@ -107,7 +108,6 @@ class Mirror(NamedTuple):
     halted: str = ""
     store: MirrorStoreRecord | None = None  # None: data is read from the source's store
     through: str = ""
-    volumes: tuple[int, ...] = ()
     site: str = ""
 
 
@@ -117,27 +117,29 @@ def encode(mirror: Mirror) -> bytes:
 
 # The JSON part is cached, because every record reads and writes the key, but this part rarely changes.
 @lru_cache(4)
-def _encode_json(
-    cluster: str, source: str, halted: str, store: MirrorStoreRecord | None, through: str, volumes: tuple[int, ...], site: str
-) -> bytes:
-    fields = {"cluster": cluster, "source": source, "halted": halted, "store": store, "through": through, "volumes": volumes}
+def _encode_json(cluster: str, source: str, halted: str, store: MirrorStoreRecord | None, through: str, site: str) -> bytes:
+    fields = {"cluster": cluster, "source": source, "halted": halted, "store": store, "through": through, "volumes": ()}
     return json.dumps(fields | {"site": site}, sort_keys=True).encode()
 
 
 @lru_cache(4)
-def _decode_json(text: bytes) -> tuple[str, str, str, MirrorStoreRecord | None, str, tuple[int, ...], str]:
-    """Parse the JSON part of a mirror record. Raises ValueError, TypeError or KeyError."""
+def _decode_json(text: bytes) -> tuple[str, str, str, MirrorStoreRecord | None, str, str]:
+    """Parse the JSON part of a mirror record. Raises PartialMirror, ValueError, TypeError or KeyError."""
     fields = json.loads(text)
     store = fields.get("store")
     store_record = None if store is None else MirrorStoreRecord._make([*store[:-2], *map(tuple, store[-2:])])
-    volumes = tuple(fields.get("volumes", ()))
+    if fields.get("volumes"):
+        raise PartialMirror(
+            "it is a mirror of only some volumes, which this version does not support. Create a new mirror in an empty "
+            "directory, and run `keelfs mirror forget` for this one at its source. If the source is lost, dump the volumes "
+            "with version 0.4.0"
+        )
     return (
         fields["cluster"],
         fields["source"],
         fields["halted"],
         store_record,
         fields.get("through", ""),
-        volumes,
         fields.get("site", ""),
     )
 
@@ -159,6 +161,16 @@ def find(txn: ReadTxn) -> Mirror | None:
     return None if value is None else decode(value)
 
 
+def require_whole(txn: ReadTxn) -> None:
+    """Raise PartialMirror if the state is that of a mirror of only some volumes."""
+    try:
+        find(txn)
+    except PartialMirror:
+        raise
+    except CorruptState:
+        return  # fsck reports the damage
+
+
 def complete_up_to(txn: ReadTxn) -> tuple[int, int]:
     """Return the source index and time up to which this mirror has everything, including the data in its own store.
 
@@ -173,22 +185,16 @@ def complete_up_to(txn: ReadTxn) -> tuple[int, int]:
     return mirror.store.index, mirror.store.now_ns
 
 
-def holdings(txn: ReadTxn, mirror: Mirror) -> positions.Holdings:
-    """Describe which metadata and data the mirror holds, as of the index that `complete_up_to` returns.
+def holdings(mirror: Mirror) -> positions.Holdings:
+    """Describe which data the mirror holds, as of the index that `complete_up_to` returns.
 
     The result's `covers` names only volumes that are copied entirely, and at most COVERS_MAX of them.
     """
     covers: Sequence[str] = ()
     if mirror.store is not None and mirror.store.whole:
         covers = mirror.store.only or (positions.ALL,)
-        if mirror.volumes:
-            records = [(number, txn.get(keys.volume(number))) for number in mirror.volumes]
-            names = [codec.decode_volume(number, value).name for number, value in records if value is not None]
-            covers = [name for name in names if chosen.of_volume(mirror.store.only, name) is Coverage.ALL]
     whole_volumes = [selector for selector in covers if "/" not in selector][: positions.COVERS_MAX]
-    report = positions.Holdings(
-        mirror.site, in_part=bool(mirror.volumes), own_store=mirror.store is not None, covers=tuple(whole_volumes)
-    )
+    report = positions.Holdings(mirror.site, own_store=mirror.store is not None, covers=tuple(whole_volumes))
     return report if mirror.store is None else report._replace(incomplete=mirror.store.incomplete)
 
 
@@ -235,13 +241,6 @@ class _MirrorBuffer(RecordingBuffer):
         return self._txn.scan(prefix, after)
 
 
-def filter_record(mirror: Mirror, record: MirrorRecord) -> MirrorRecord:
-    """Return the record as this mirror applies it, with its contents removed if its volume is not mirrored."""
-    if not mirror.volumes or record.entry.volume in (CLUSTER, *mirror.volumes):
-        return record
-    return MirrorRecord(record.previous, record.digest, b"", record.entry._replace(items=()))
-
-
 def follow(
     txn: WriteTxn,
     ops: Sequence[MirrorRecord],
@@ -268,20 +267,11 @@ def follow(
         kind = type(entry.items[0].op) if entry.items else None
         if halted or not op.previous <= index < entry.index or kind is Fence:
             yield _refusal(op, index, halted)
-        elif mirror.volumes and not entry.items:
-            # The entry belongs to a volume that is not mirrored. Its digest cannot be computed here, so trust the source's.
-            index, digest, now_ns = entry.index, op.digest, max(now_ns, entry.now_ns)
-            buffer.put(keys.TIME, codec.encode_counter(now_ns))
-            yield Result(count=1)
         else:
             if kind in _OWNERSHIP_OPS:
                 # This operation may read the MIRROR key, which is otherwise stale until the end of the batch.
                 buffer.commit()  # otherwise an older value of the key would be written after this one
                 txn.put(keys.MIRROR, encode(mirror._replace(index=index, digest=digest, now_ns=now_ns)))
-            if mirror.volumes and op.counters:
-                # Skipped entries of other volumes may have advanced the source's counters. Without this, the entry would assign
-                # different numbers here than at the source.
-                set_counters(buffer, op.counters)
             # The digest must cover only this entry's writes, as it did at the source.
             buffer.writes.clear()
             mirrored: list[Result] = []
@@ -484,8 +474,8 @@ def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[
     store = None
     if mirror.store is not None:  # the store's objects remain valid, because slice numbers do not change
         store = mirror.store._replace(index=op.entry.index, now_ns=op.entry.now_ns, whole=is_whole(mirror))
-    new_mirror = Mirror(op.entry.index, op.digest, op.entry.now_ns, op.cluster, op.source, store=store, volumes=mirror.volumes)
-    txn.put(keys.MIRROR, encode(new_mirror._replace(site=mirror.site)))
+    new_mirror = Mirror(op.entry.index, op.digest, op.entry.now_ns, op.cluster, op.source, store=store, site=mirror.site)
+    txn.put(keys.MIRROR, encode(new_mirror))
     return Result(count=1)
 
 

@@ -41,7 +41,8 @@ class Holdings(NamedTuple):
 
     - `site`: identifies the mirror, and is the same in all its groups.
     - `announced`: the mirror is being created, and its server has not reported yet.
-    - `in_part`: the mirror has the metadata of only some volumes.
+    - `in_part`: version 0.4.0 has created the mirror for only some volumes, so it protects nothing. The field stays for
+      old log entries, which must write the same bytes.
     - `covers`: the names of the volumes whose data is copied to the mirror's own store.
     - `incomplete`: the numbers of the covered volumes that have blocks which could not be copied.
     """

@@ -83,7 +83,7 @@ def record_resent(txn: WriteTxn, item: Item, original: Result) -> None:
 def _data_version(txn: ReadTxn, volume: int, ino: int) -> int:
     """Return the version of a file's contents, or 0 if the volume has no such file.
 
-    Files of other volumes must not affect the result, because a mirror may lack those volumes.
+    Files of other volumes must not affect the result, because volumes are independent (volumes.py).
     """
     inode = None if (value := txn.get(keys.inode(ino))) is None else codec.decode_inode(ino, value)
     return inode.data_version if inode is not None and inode.is_reg and inode.volume == volume else 0

@@ -2,7 +2,7 @@
 
 An ACL that `setfacl -R` sets on a million files is thus stored only once. An inode's `acl` and `default_acl` each count as one
 reference. An ACL is looked up by a digest of its bytes and its volume's number. It is deleted with its last reference, and its
-number is not reused. Volumes share no ACLs, so that each volume can be mirrored without the others (volumes.py).
+number is not reused. Volumes share no ACLs, so that each volume can move to another Raft group alone (volumes.py).
 
 `number_of` only reads, so that an operation can check before it writes; `use` and `release` write.
 """

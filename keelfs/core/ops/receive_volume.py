@@ -73,7 +73,7 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
 def raise_numbers(txn: WriteTxn, ctx: Context, op: RaiseNumbers) -> Result:
     """Raise this group's counters and version to at least those of a move's source.
 
-    The log entry belongs to no volume, because a mirror that follows only some volumes must apply it too.
+    The log entry belongs to no volume, because all volumes share these numbers.
     """
     if len(op.counters) != len(keys.FIRST_NUMBER) or max(op.counters) > _COUNTER_MAX or op.version > _VERSION_MAX:
         raise FsError(errno.EINVAL, "the counters or the version of the move's source are out of range")

@@ -6,7 +6,6 @@ import contextlib
 
 from keelfs.core import keys, machine
 from keelfs.core.cluster import mirror
-from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from tests.kit.servers.stream_peer import channel, serving
@@ -21,10 +20,10 @@ async def mirror_stub(harness):
         yield changelog_pb2_grpc.MirrorStub(grpc_channel)
 
 
-def create_mirror_data(source, directory, *volumes, address=""):
+def create_mirror_data(source, directory, *, address=""):
     """Create a single-node mirror's data directory from the source's current state, as `keelfs mirror create` does.
 
-    If `source` is itself a mirror, it relays the records. `volumes` are the numbers of the volumes to keep; by default, all.
+    If `source` is itself a mirror, it relays the records.
     `address` overrides the address at which the new mirror looks for the owner of the data.
     """
     directory.mkdir()
@@ -41,9 +40,7 @@ def create_mirror_data(source, directory, *volumes, address=""):
         )
     else:
         record = record._replace(through=source.admin, store=None)
-    store.put(keys.MIRROR, mirror.encode(record._replace(volumes=volumes, source=address or record.source)))
-    if volumes:
-        list(keep_only(store, volumes))
+    store.put(keys.MIRROR, mirror.encode(record._replace(source=address or record.source)))
     store.mark_applied(store.index_applied)
     store.checkpoint()
     store.close()

@@ -340,10 +340,6 @@ def test_the_store_and_directory_filter_of_a_mirror_apply_to_all_its_groups(home
         (mount / "chosen/a").write_bytes(os.urandom(100_000))
         (mount / "other").write_bytes(os.urandom(200_000))
         source.unmount("mnt")
-        words = ("--source", source.address, "--data", home / "no", "--name", "m", "--listen", "127.0.0.1:1")
-        assert (
-            "cannot follow a cluster with several" in keelfs("mirror", "create", *words, "--volume", "test", check=False).stderr
-        )
         with source.mirror("mirror", "--store", f"file://{home}/own", "--only", "test/chosen") as mirror:
             mirror.server.start()
             until(lambda: has_data(source, mirror), "the chosen data")

@@ -94,25 +94,15 @@ def test_a_promoted_mirror_is_sound_and_allocates_from_a_separate_id_range() -> 
 
 
 @pytest.mark.parametrize(
-    ("whole", "only", "volumes", "covers"),
-    [
-        (False, (), (), ()),
-        (True, (), (), ("*",)),
-        (True, ("vol/5", "another"), (), ("another",)),
-        (True, (), (1, 9), ("vol",)),
-        (True, (), (9,), ()),
-        (True, ("vol/5", "another"), (1,), ()),
-    ],
+    ("whole", "only", "covers"), [(False, (), ()), (True, (), ("*",)), (True, ("vol/5", "another"), ("another",))]
 )
 def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
-    whole: bool, only: tuple[str, ...], volumes: tuple[int, ...], covers: tuple[str, ...]
+    whole: bool, only: tuple[str, ...], covers: tuple[str, ...]
 ) -> None:
     source = Source()
-    at = Copy(source, source.records[1]).at._replace(
-        store=mirror.MirrorStoreRecord("file:///own", 1, 1, whole, only), volumes=volumes
-    )
-    assert mirror.holdings(source.store, at).covers == covers
-    assert not mirror.holdings(source.store, at._replace(store=None)).covers
+    at = Copy(source, source.records[1]).at._replace(store=mirror.MirrorStoreRecord("file:///own", 1, 1, whole, only))
+    assert mirror.holdings(at).covers == covers
+    assert not mirror.holdings(at._replace(store=None)).covers
 
 
 def test_the_store_of_a_mirror_is_written_into_the_volume_settings_only_at_promotion() -> None:

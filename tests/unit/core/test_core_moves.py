@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from keelfs.core import codec, invariants, keys, machine, reads, volumes
+from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import catalog, formats, mirror, moves, succession
 from keelfs.core.cluster.moves import Phase
@@ -423,29 +423,6 @@ async def test_versions_and_inode_and_slice_numbers_keep_increasing_after_a_volu
         assert (new.version > old.version, new.ino > old.ino) == (True, True)
         assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first > allocated.first
     assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("name", ["vol", "other2"])
-async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str) -> None:
-    """Such a mirror skips the entries of other volumes, and gets the counters from its source."""
-    cluster = Cluster(7, steps=10)
-    cluster.groups[1].index, target = 1_000_000, cluster.groups[2]
-    await cluster.move()
-    volume = reads.volume_by_name(target.txn, name).id
-    whole, part = Group(2), Group(2)
-    whole.txn, part.txn, first_entry = copy.deepcopy(target.txn), copy.deepcopy(target.txn), len(target.entries)
-    list(volumes.keep_only(part.txn, [volume]))
-    for _ in range(2):
-        cluster.groups[1].index += 1_000_000
-        await cluster.move()
-    for entry in target.entries[first_entry:]:
-        if entry.volume in (volumes.CLUSTER, volume):
-            volumes.set_counters(part.txn, volumes.counters(whole.txn))
-            assert machine.apply(part.txn, entry) == machine.apply(whole.txn, entry)
-        else:
-            machine.apply(whole.txn, entry)
-    assert part.keys_of(volume) == target.keys_of(volume)
 
 
 async def test_a_damaged_move_record_freezes_the_volume_until_it_is_repaired() -> None:

@@ -1,8 +1,4 @@
-"""Volumes are independent: after each entry, the volumes of a partial mirror equal those of its source.
-
-The digests in the source's records are the strictest check: an entry must write the same bytes even if the other volumes are
-missing.
-"""
+"""Volumes are independent: an entry changes no key of another volume. Quarantines and moves rely on that."""
 
 from __future__ import annotations
 
@@ -16,9 +12,8 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
-from keelfs.core.cluster import mirror
 from keelfs.core.data import extents
-from keelfs.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
+from keelfs.core.entry import ROOT, Cred, Entry, Item
 from keelfs.core.errors import FsError
 from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
 from keelfs.core.ops import compact_chunk
@@ -29,17 +24,13 @@ from tests.kit.state_in_memory import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 ACLS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")
-State = dict[bytes, bytes]
 
 
 class Source:
-    """A cluster with several volumes and a client for each. Records every entry and the state after it."""
+    """A cluster with several volumes and a client for each. Checks that each entry stays within its volume."""
 
     def __init__(self, count: int) -> None:
         self.store = MemoryStore()
-        self.records: list[MirrorRecord] = []
-        self.states: list[State] = []
-        self.last_volume = -1
         self.seq = 0
         self.sessions: dict[int, int] = {}
         self.slices: dict[int, int] = {}
@@ -68,15 +59,16 @@ class Source:
         return self._apply(number, *items)[-1]
 
     def _apply(self, volume: int, *items: Item) -> list[e.Result]:
-        index, switched = self.store.index_applied + 1, volume != self.last_volume
-        self.last_volume = volume
-        counters = volumes.counters(self.store) if switched else ()
-        entry = Entry(index, index * 10, items, volume, switched)
-        results = machine.apply(self.store, entry)
+        index, before = self.store.index_applied + 1, self._keys_outside(volume)
+        results = machine.apply(self.store, Entry(index, index * 10, items, volume))
         self.store.mark_applied(index)
-        self.records.append(MirrorRecord(index - 1, self.store.digest, b"logged", entry, counters))
-        self.states.append(dict(self.store.full_scan()))
+        assert volume == volumes.NEW or self._keys_outside(volume) == before
         return results
+
+    def _keys_outside(self, volume: int) -> dict[bytes, bytes]:
+        """Return the state of all other volumes."""
+        pairs = list(self.store.full_scan())
+        return {key: value for key, value in pairs if volumes.of_key(self.store, key, value) not in (volumes.CLUSTER, volume)}
 
     def place(self, number: int, path: int) -> Ino:
         """Map the number `path` to one of a few paths, and return its inode number, or the root's if it does not exist."""
@@ -131,99 +123,21 @@ def change(source: Source, number: int, kind: int, first: int, second: int) -> N
         source.open_session(number)
 
 
-class Copy:
-    """A mirror that has some of the volumes."""
-
-    def __init__(self, source: Source, at: int, chosen: tuple[int, ...]) -> None:
-        self.store = MemoryStore()
-        for key, value in source.states[at].items():
-            self.store.put(key, value)
-        for _ in volumes.keep_only(self.store, chosen):
-            pass
-        last = source.records[at]
-        begin = mirror.Mirror(last.entry.index, last.digest, last.entry.now_ns, "id", "host:1", volumes=chosen)
-        self.store.put(keys.MIRROR, mirror.encode(begin))
-        self.store.mark_applied(1000)
-
-    @property
-    def at(self) -> mirror.Mirror:
-        position = mirror.find(self.store)
-        assert position is not None
-        return position
-
-    def take(self, *records: MirrorRecord) -> list[e.Result]:
-        index = self.store.index_applied + 1
-        items = tuple(Item(0, 0, 0, mirror.filter_record(self.at, record)) for record in records)
-        results = machine.apply(self.store, Entry(index, 0, items))
-        self.store.mark_applied(index)
-        return results
-
-    def state(self) -> State:
-        return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
-
-
-def part(state: State, chosen: tuple[int, ...]) -> State:
-    """Return the part of `state` that belongs to the chosen volumes or to no volume."""
-    store = MemoryStore()
-    for key, value in state.items():
-        store.put(key, value)
-    for _ in volumes.keep_only(store, chosen):
-        pass
-    return dict(store.full_scan())
-
-
-def without_counters(state: State) -> State:
-    return {key: value for key, value in state.items() if key[:1] != keys.COUNTER}
-
-
 NUMBERS = st.integers(0, 40)
 
 
 @pytest.mark.full
 @pytest.mark.budget(full_s=10)
-def test_a_partial_mirror_equals_its_source_after_each_entry(budget: Budget) -> None:
+def test_an_entry_changes_no_other_volume(budget: Budget) -> None:
     @settings(max_examples=30)
-    @given(
-        changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50),
-        begin=st.floats(0, 1),
-        chosen=st.sampled_from([(1,), (2,), (3, 1)]),
-        runs=st.lists(st.integers(1, 5), max_size=20),
-    )
-    def check(changes: Any, begin: float, chosen: tuple[int, ...], runs: list[int]) -> None:
+    @given(changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50))
+    def check(changes: Any) -> None:
         source = Source(3)
-        ready = len(source.records) - 1
         for arguments in changes:
             change(source, *arguments)
-        at = ready + int(begin * len(changes))
-        copy = Copy(source, at, chosen)
-        for run in [*runs, len(source.records)]:
-            batch = source.records[at + 1 : at + 1 + run]
-            assert [result.errno for result in copy.take(*batch)] == [0] * len(batch)
-            at += len(batch)
-            last = source.records[at]
-            assert (copy.at.index, copy.at.digest, copy.at.halted) == (last.entry.index, last.digest, "")
-            expected = part(source.states[at], chosen)
-            assert without_counters(copy.state()) == without_counters(expected)
-            if batch and last.entry.volume in chosen:
-                assert copy.state() == expected
-        assert list(invariants.check(copy.store)) == []
-        assert sorted(volume.id for volume in reads.volumes(copy.store)) == sorted(chosen)
-        inodes = sum(reads.statfs(source.store, number).usage.inodes for number in chosen)
-        assert len(list(copy.store.scan(keys.INODE))) == inodes
+        assert list(invariants.check(source.store)) == []
 
     budget.run_property(check)
-
-
-def test_a_partial_mirror_cannot_skip_an_entry_of_its_own_volume() -> None:
-    source = Source(2)
-    copy = Copy(source, len(source.records) - 1, (1,))
-    for number in (2, 1, 1, 2):
-        change(source, number, 0, 0, number)
-    first, second, third, fourth = source.records[-4:]
-    assert copy.take(first)[0].count == 1
-    assert copy.take(third)[0].errno == errno.EINVAL  # the second record is missing
-    assert [result.count for result in copy.take(first, second, third, fourth)] == [0, 1, 1, 1]
-    assert copy.at.index == fourth.entry.index
 
 
 def test_each_operation_is_attributed_to_the_right_volume() -> None:
@@ -241,17 +155,6 @@ def test_each_operation_is_attributed_to_the_right_volume() -> None:
         e.Repair(tuple(KeyChange(keys.ledger(number), b"", b"") for number in (1, 2))): volumes.CLUSTER,
     }
     assert {op: machine.volume_of(source.store, op) for op in expected} == expected
-
-
-def test_a_partial_mirror_halts_on_a_record_without_counters() -> None:
-    """All volumes share the counters, so the mirror must learn how far other volumes have advanced them."""
-    source = Source(2)
-    copy = Copy(source, len(source.records) - 1, (1,))
-    change(source, 2, 0, 0, 0)
-    change(source, 1, 0, 0, 0)
-    other, own = source.records[-2:]
-    copy.take(other, MirrorRecord(own.previous, own.digest, own.payload, own.entry))
-    assert f"source index {own.entry.index} " in copy.at.halted
 
 
 def test_set_volume_moves_data_only_if_it_changes_a_store() -> None:

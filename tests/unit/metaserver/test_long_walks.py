@@ -139,7 +139,7 @@ async def test_the_work_estimate_of_an_unlink_step_includes_the_remaining_link(s
 async def test_a_mirror_applies_changes_in_deep_directories_in_small_batches(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
-        return list(follower.group_into_entries(scene.store, [ops.MirrorRecord(0, b"", b"x", entry, ()) for entry in sources]))
+        return list(follower.group_into_entries(scene.store, [ops.MirrorRecord(0, b"", b"x", entry) for entry in sources]))
 
     assert len(entries(scene.volume.root)) == 1
     assert max(map(len, entries(await scene.chain(scene.volume.root, 400)))) < 10

@@ -8,7 +8,6 @@ import errno
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -218,18 +217,6 @@ def test_damaged_counters_only_block_writes_until_they_are_repaired(cluster: Clu
     for volume in (ONE, TWO):
         assert not cluster.do(volume, cluster.create(volume, b"new"))[0].errno
     assert not invariants.check(cluster.stores[0])
-
-
-@pytest.mark.parametrize("key", keys.FIRST_NUMBER)
-def test_a_damaged_counter_does_not_stop_a_node_that_keeps_a_changelog(cluster: Cluster, key: bytes) -> None:
-    """The changelog records the counters whenever the log switches to another volume."""
-    cluster.damage(lambda store: store.put(key, b"noise"))
-    store, changelog = cluster.stores[0], Mock()
-    index = store.index_applied + 1
-    hint = Proposal(index * 1000, (Item(0, 0, 0, ops.CloseSession(ONE, False)),), ONE, switched=True)
-    (result,) = Applier(store, changelog=changelog).apply(index, 1, b"", hint)
-    assert not result.errno
-    changelog.append.assert_called_once()
 
 
 def test_a_mirror_quarantines_a_volume_exactly_like_its_source(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,14 +59,14 @@ async def test_each_volume_gets_its_own_entry_and_all_are_proposed_together():
     for number, volume in enumerate((7, 8, 7, 7), 1):
         submit(writes, number, answers.append, volume)
     await yield_to_loop()
-    assert [(hint.volume, hint.switched, seqs(hint)) for _, hint, _ in log.proposed] == [(7, True, [1, 3, 4]), (8, True, [2])]
+    assert [(hint.volume, seqs(hint)) for _, hint, _ in log.proposed] == [(7, [1, 3, 4]), (8, [2])]
     submit(writes, 5, answers.append, 8)
     log.land(0)
     await yield_to_loop()
     assert ([result.first for result in answers], writes.queued, len(log.proposed)) == ([1, 3, 4], 2, 2)
     log.land(1)
     await yield_to_loop()
-    assert (log.proposed[2][1].volume, log.proposed[2][1].switched) == (8, False)
+    assert log.proposed[2][1].volume == 8
     writes.give_up(OutcomeUnknown("the leader is gone"))
     log.land(2)
     await yield_to_loop()
@@ -205,21 +205,6 @@ async def test_a_refused_entry_returns_its_errno_and_the_next_entry_succeeds():
     assert [(a.errno, a.first) for a in answers] == [(errno.ENOSPC, 0), (0, 2)]
 
 
-async def test_a_volume_switch_is_flagged_again_if_its_first_entry_was_refused():
-    """Without the switch, a mirror of only this volume would miss the counters that other volumes have advanced, and halt."""
-    log = SlowLog()
-    writes = make_writes(log, Clock(1))
-    for number, volume in enumerate((7, 8, 8, 8), 1):
-        submit(writes, number, volume=volume)
-        await yield_to_loop()
-        if number == 2:
-            log.fail(Refused(errno.ENOSPC, "disk full"))
-        else:
-            log.land()
-        await yield_to_loop()
-    assert [(hint.volume, hint.switched) for _, hint, _ in log.proposed] == [(7, True), (8, True), (8, True), (8, False)]
-
-
 async def test_an_unknown_outcome_reaches_the_caller_as_an_exception():
     log, answers = SlowLog(), []
     writes = make_writes(log, Clock(1))
@@ -245,21 +230,6 @@ async def test_an_exception_in_a_result_callback_is_fatal_and_not_raised_into_th
     log.land(0)
     assert [type(error) for error in fatal] == [ZeroDivisionError]
     assert [type(a) for a in answers] == [Stopped]
-
-
-async def test_entries_are_flagged_as_switching_volumes_until_one_of_them_is_logged():
-    log = SlowLog()
-    writes = make_writes(log, Clock(1), entries_in_progress=4)
-    for number in (1, 2):
-        submit(writes, number, volume=7)
-        await yield_to_loop()
-    log.fail(Refused(errno.ENOSPC, "disk full"), 0)
-    log.land(1)
-    for number in (3, 4):
-        submit(writes, number, volume=7)
-        await yield_to_loop()
-        log.land()
-    assert [hint.switched for _, hint, _ in log.proposed] == [True, True, True, False]
 
 
 async def test_when_space_is_short_only_operations_that_need_it_are_refused():

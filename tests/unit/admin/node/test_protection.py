@@ -40,7 +40,6 @@ def view_with(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ((mirror(own_store=False, covers=[]), mirror(covers=["w"])), "everything, if the store is at the site", ""),
         ((mirror(announced=True),), "everything, if the store is at the site", ""),
         ((mirror(lag_ms=5000),), "the last 5 s", ""),
-        ((mirror(covers=["v"], in_part=True),), "nothing", "the mirror cannot be promoted, only dumped"),
         ((mirror(silent_ms=7200_000),), "the last 2 hours", "the mirror has been silent for 2 hours"),
         ((mirror(lag_ms=7200_000),), "the last 2 hours", "the mirror is 2 hours behind"),
         ((mirror(silent_ms=7200_000), mirror(lag_ms=5000)), "the last 5 s", ""),

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from keelfs.core import entry as e
-from keelfs.core import invariants, keys, reads, volumes
+from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import move_keys
 from keelfs.core.entry import ROOT, ChangeClasses
 from keelfs.core.inode.inode_flags import IMMUTABLE
@@ -147,11 +147,9 @@ def test_class_records_are_deleted_with_the_objects_and_not_recreated() -> None:
     assert not scene.records()
 
 
-def test_class_records_are_moved_and_dropped_with_their_volume() -> None:
+def test_class_records_are_moved_with_their_volume() -> None:
     (scene := Scene()).begin("GLACIER")
     assert set(scene.records()) < set(move_keys.scan(scene.txn, scene.volume))
-    list(volumes.keep_only(scene.txn, ()))
-    assert not scene.records()
 
 
 def test_storage_classes_survive_a_new_store_url_but_not_a_store_move() -> None:

@@ -10,7 +10,6 @@ from keelfs.core.cluster import move_keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.uses import DAY_NS, UseMap
 from keelfs.core.repair.plan import plan
-from keelfs.core.volumes import keep_only
 from tests.kit.core.aging_world import AgingWorld
 
 
@@ -49,10 +48,8 @@ def test_use_map_pages_are_deleted_with_their_volume(world: AgingWorld) -> None:
     assert not pages(world)
 
 
-def test_volume_moves_include_use_map_pages_and_partial_mirrors_drop_them(world: AgingWorld) -> None:
+def test_volume_moves_include_use_map_pages(world: AgingWorld) -> None:
     assert pages(world)[0] in move_keys.scan(world.txn, world.volume)
-    list(keep_only(world.txn, [world.volume + 1]))
-    assert not list(world.txn.scan(keys.USE_PAGE))
 
 
 def test_no_file_expires_because_of_a_damaged_or_repaired_use_map_page(world: AgingWorld) -> None:

@@ -74,11 +74,12 @@ async def test_the_health_of_the_source_reports_a_mirror_that_lacks_a_group(tmp_
         assert await cluster.admin(lambda client: mirrored_groups.forget(client, "far-2")) == ["far-1", "far-2"]
 
 
-async def test_a_source_with_a_partial_mirror_refuses_a_second_group(tmp_path: Path) -> None:
-    async with groups(tmp_path, 1, spare=1) as cluster:
-        await report(cluster, 1, in_part=True)
-        with pytest.raises(ClientError, match="the mirror far-1 was created with --volume"):
-            await cluster.add()
+async def test_an_old_mirror_of_only_some_volumes_protects_nothing(tmp_path: Path) -> None:
+    async with groups(tmp_path, 1) as cluster:
+        await report(cluster, 1, in_part=True, own_store=True, covers=["vol"])
+        view = await view_of(cluster)
+        assert best_cover(view.mirrors, "vol") is None
+        assert any("has only some volumes" in problem.text + problem.advice for problem in judge(view).problems)
 
 
 def test_the_best_mirror_of_a_volume_is_the_least_lagging_one_with_all_the_data() -> None:
@@ -106,8 +107,3 @@ def test_no_group_is_promoted_while_another_lacks_its_data(second: dict[str, Any
     statuses = {1: MirrorStatusReply(**first), 2: MirrorStatusReply(**first | second)}
     with pytest.raises(ClientError, match=f"nothing was promoted.*{message}"):
         mirrored_groups.promote(AdminClient("nowhere:1"), statuses, force=False)
-
-
-def test_a_partial_mirror_explains_why_it_lacks_a_group() -> None:
-    [gap] = mirrored_groups.gaps({1: MirrorStatusReply(is_mirror=True, volumes=["a"]), 2: ClientError("no server answers")})
-    assert "created with --volume" in gap

@@ -32,7 +32,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_S
 from tests.kit.servers.disk_images import clone_disk
-from tests.kit.servers.mirrored import caught_up, create_mirror_data, equal, mirror_stub, promote, sites
+from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote, sites
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.archived import ask
@@ -106,8 +106,7 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
         await source.make_volume("other")
         peer, other = await source.peer(), await source.peer(volume="other")
         create_mirror_data(source, tmp_path / "away")
-        create_mirror_data(source, tmp_path / "part", 2)
-        async with serving(tmp_path / "away", volume=False) as copy, serving(tmp_path / "part", volume=False) as partial_mirror:
+        async with serving(tmp_path / "away", volume=False) as copy:
             assert (await peer.create(b"poison")).errno == errno.EIO
             assert (await peer.create(b"refused")).errno == errno.EROFS
             assert not (await other.create(b"free")).errno
@@ -125,9 +124,6 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
             other = await source.peer(volume="other")
             assert not (await other.create(b"free again")).errno
             await equal(source, copy)
-            await until(lambda: caught_up(partial_mirror, source))
-            assert not mirror.find(partial_mirror.server.store).halted
-            assert reads.lookup(partial_mirror.server.store, other.root, b"free again").nlink == 1
 
 
 @pytest.mark.full

@@ -365,28 +365,3 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         assert index >= max(reported, default=0), f"round {round_}: a finished checkpoint is missing"
         assert dict(store.full_scan()) == expected.at(index), f"round {round_}: index {index}"
         store.close()
-
-
-def test_rewriting_the_store_keeps_its_contents_and_shrinks_the_file(tmp_path: Path) -> None:
-    store = LayeredStore.open(tmp_path)
-    for number in range(20_000):
-        store.put(b"I%05d" % number, bytes(100))
-    store.mark_applied(1)
-    checkpoint(store)
-    for number in range(19_000):
-        store.delete(b"I%05d" % number)
-    store.mark_applied(2)
-    checkpoint(store)
-    store.put(b"not on disk yet", b"x")
-    store.mark_applied(3)
-    before, digest, size = dict(store.full_scan()), store.digest, (tmp_path / "data.mdb").stat().st_size
-    store.rewrite_compacted()
-    assert (dict(store.full_scan()), store.digest, store.index_durable) == (before, digest, 3)
-    assert (tmp_path / "data.mdb").stat().st_size < size / 4
-    store.put(b"I", b"later")
-    store.mark_applied(4)
-    checkpoint(store)
-    store.close()
-    reopened = LayeredStore.open(tmp_path, create=False)
-    assert dict(reopened.full_scan()) == before | {b"I": b"later"}
-    reopened.close()
