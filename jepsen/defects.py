@@ -170,8 +170,8 @@ def skips_changes() -> None:
 
     original = Describer.changes
 
-    async def changes(describer: Any, record: Any) -> AsyncIterator[Any]:
-        async for change in original(describer, record):
+    async def changes(describer: Any, record: Any, start: Any) -> AsyncIterator[Any]:
+        async for change in original(describer, record, start):
             if change.index % _FAULTY_EVERY:
                 yield change
 

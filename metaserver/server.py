@@ -37,7 +37,7 @@ from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import keys, machine, reads
-from keelfs.core.cluster import catalog, mirror
+from keelfs.core.cluster import catalog, history, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.access.policy import Policy
@@ -232,7 +232,7 @@ class Server:
             keep_s=config.changelog_keep_s,
             clock_ns=lambda: self._time.seen_ns,
         )
-        changelog.open(Point(store.index_applied, store.digest), reads.sessions(store))
+        changelog.open(Point(store.index_applied, store.digest), reads.sessions(store), history.position(store))
         return changelog
 
     def _resources(self) -> ServerResources:

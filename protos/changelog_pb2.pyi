@@ -4,11 +4,12 @@ isort:skip_file
 The changelog, which records every applied log entry in order, and the mirrors that follow it. Every metadata server offers
 both services on its gRPC port. docs/reference/changelog.md has the guarantees.
 
-Streams have no gaps, and can be resumed at an index (see Changes.index). Watch, Stat and Sync follow the rules of
-meta_service.proto for authentication and for `raw_` twins.
+A reader of Watch gets every change once, or an error. To resume, it repeats its request with the last `cursor`, at any node of
+the cluster or of a mirror. Watch, Stat and Sync follow the rules of meta_service.proto for authentication and for `raw_` twins.
 
-Errors are as in admin.proto. A request for records that are no longer kept gives OUT_OF_RANGE, with the first available
-index in the trailer "keelfs-first". A `digest` from another history gives DATA_LOSS.
+Errors are as in admin.proto. Records that are no longer kept give OUT_OF_RANGE, a cursor from another history DATA_LOSS, and
+the removal of the watched path NOT_FOUND. The trailer "keelfs-cursor" says where a new watch can start, and "keelfs-nodes"
+names other nodes to ask.
 """
 
 from collections import abc as _abc
@@ -41,26 +42,29 @@ class WatchRequest(_message.Message):
     EFFECTIVE_ONLY_FIELD_NUMBER: _builtins.int
     ONCE_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume. Empty means all volumes, which only an administrator may ask for."""
     path: _builtins.str
-    """Report only changes at or below this path, from the volume's root. It needs `volume`, and must exist. The stream follows
-    that file or directory if it is renamed.
+    """Report only changes at or below this path, from the volume's root. It needs `volume`, and must exist when the watch begins.
+    The stream and its cursors follow that file or directory if it is renamed, so resume with the same path.
     """
     raw_path: _builtins.bytes
     """Replaces `path` if that is not UTF-8."""
     after: _builtins.int
-    """Start after this index. 0 means the beginning."""
+    """With `until`, start after this index. An index cannot tell one history from another, so it is refused by itself."""
     digest: _builtins.bytes
-    """The digest at `after`, to check that the history is the same. If empty, it is not checked."""
+    """The older name of `cursor`: the `digest` of the last message."""
     from_now: _builtins.bool
-    """Start after the newest record, and ignore `after` and `digest`."""
+    """Start after the newest record, and ignore `cursor`."""
     effective_only: _builtins.bool
     """Omit operations that failed or changed nothing, and housekeeping such as locks, access times and cleanup."""
     once: _builtins.bool
     """End the stream at the newest record. By default, it waits for more."""
     until: _builtins.int
-    """With `once`, end at this index at the latest. 0 means no such limit."""
+    """With `once` and without a cursor, show this site's records from `after` up to this index. This is for browsing."""
+    cursor: _builtins.str
+    """Start after this cursor. Empty or "0" means the beginning of history."""
     def __init__(
         self,
         *,
@@ -73,10 +77,11 @@ class WatchRequest(_message.Message):
         effective_only: _builtins.bool = ...,
         once: _builtins.bool = ...,
         until: _builtins.int = ...,
+        cursor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "effective_only", b"effective_only", "from_now", b"from_now", "once", b"once", "path", b"path", "raw_path", b"raw_path", "until", b"until", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cursor", b"cursor", "digest", b"digest", "effective_only", b"effective_only", "from_now", b"from_now", "once", b"once", "path", b"path", "raw_path", b"raw_path", "until", b"until", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -84,31 +89,59 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class Changes(_message.Message):
-    """One message of Watch. An idle stream gets one without changes every second."""
+    """One message of Watch. Without `once`, each message after the first has changes or is a heartbeat."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TrailersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     CHANGES_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     HAS_GAP_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    UP_TO_DATE_FIELD_NUMBER: _builtins.int
+    TRAILERS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """All matching changes up to this index have been sent. To resume, pass it as `after`. An entry with about 2 MiB of changes
-    or more spans several messages, and only the last one advances this to its index. So after resuming, skip the changes whose
-    `index` and `item` you have seen.
-    """
+    """The index of the last record that the node has read completely. Each site has its own indexes."""
     digest: _builtins.bytes
-    """The chain digest at `index`."""
+    """The older name of `cursor`."""
     now_ns: _builtins.int
     """The steady time of the node's last entry."""
     has_gap: _builtins.bool
-    """Set in one message of a volume's history (`once`), when it first reaches a period in which this cluster was a mirror. Only
-    the other site has the changes of such a period. Without `once`, the stream fails at that point.
+    """With `until`: some changes in that range may be missing, such as those from before the volume moved here."""
+    cursor: _builtins.str
+    """All matching changes up to here have been sent. To resume, pass it as `cursor`."""
+    up_to_date: _builtins.bool
+    """The reader has every change that was acknowledged until a moment ago. Such a heartbeat comes every second or two. With
+    `once`, the last message has this set, unless the node is a mirror that lags or a cluster that was replaced.
     """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]:
         """The next changes, in order."""
+
+    @_builtins.property
+    def trailers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Only for calls through a mount, which have no trailers: the trailers of the error that follows."""
 
     def __init__(
         self,
@@ -118,10 +151,13 @@ class Changes(_message.Message):
         digest: _builtins.bytes = ...,
         now_ns: _builtins.int = ...,
         has_gap: _builtins.bool = ...,
+        cursor: _builtins.str = ...,
+        up_to_date: _builtins.bool = ...,
+        trailers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "digest", b"digest", "has_gap", b"has_gap", "index", b"index", "now_ns", b"now_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cursor", b"cursor", "digest", b"digest", "has_gap", b"has_gap", "index", b"index", "now_ns", b"now_ns", "trailers", b"trailers", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -151,10 +187,12 @@ class Change(_message.Message):
     ERRNO_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
     DETAILS_JSON_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    RESCAN_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """The index of its log entry."""
+    """The index of its record. Each site has its own indexes."""
     item: _builtins.int
-    """Its position among the changes of that entry."""
+    """Its number among the changes of that record."""
     time_ns: _builtins.int
     """When it was logged, in nanoseconds since 1970."""
     op: _builtins.str
@@ -189,6 +227,12 @@ class Change(_message.Message):
     """Whether it changed nothing, because it had already taken effect or there was nothing to do."""
     details_json: _builtins.str
     """The operation's other fields, as a JSON object."""
+    cursor: _builtins.str
+    """To resume just after this change, pass it as `cursor`."""
+    rescan: _builtins.bool
+    """It has brought names that the stream does not list, such as those of a clone, or of a tree that was moved in. To learn
+    them, look at `path` and `new_path`, or at the whole tree if it has neither.
+    """
     def __init__(
         self,
         *,
@@ -210,10 +254,12 @@ class Change(_message.Message):
         errno: _builtins.int = ...,
         unchanged: _builtins.bool = ...,
         details_json: _builtins.str = ...,
+        cursor: _builtins.str = ...,
+        rescan: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "client", b"client", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "identity", b"identity", "index", b"index", "inode", b"inode", "item", b"item", "new_path", b"new_path", "op", b"op", "path", b"path", "raw_new_path", b"raw_new_path", "raw_path", b"raw_path", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "client", b"client", "cursor", b"cursor", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "identity", b"identity", "index", b"index", "inode", b"inode", "item", b"item", "new_path", b"new_path", "op", b"op", "path", b"path", "raw_new_path", b"raw_new_path", "raw_path", b"raw_path", "rescan", b"rescan", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gid: _TypeAlias = _typing.Literal["gid"]  # noqa: Y015
     _WhichOneofArgType__gid: _TypeAlias = _typing.Literal["_gid", b"_gid"]  # noqa: Y015
@@ -233,16 +279,20 @@ class StatRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
+    CONFIRM_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """If set, the Raft group that has this volume answers."""
+    confirm: _builtins.bool
+    """Wait until the node knows whether it is up to date, as for a heartbeat of Watch."""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
+        confirm: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm", b"confirm", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -263,6 +313,8 @@ class StatReply(_message.Message):
     FIRST_NS_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     READERS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    UP_TO_DATE_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     """The first index from which all records are available."""
     last: _builtins.int
@@ -281,6 +333,10 @@ class StatReply(_message.Message):
     """The steady time of the node's last entry."""
     readers: _builtins.int
     """The number of open streams."""
+    cursor: _builtins.str
+    """The cursor after the newest record. Any watch can start there."""
+    up_to_date: _builtins.bool
+    """With `confirm`: whether the node is up to date."""
     def __init__(
         self,
         *,
@@ -293,10 +349,12 @@ class StatReply(_message.Message):
         first_ns: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         readers: _builtins.int = ...,
+        cursor: _builtins.str = ...,
+        up_to_date: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "first", b"first", "first_ns", b"first_ns", "index_applied", b"index_applied", "keep_ms", b"keep_ms", "last", b"last", "now_ns", b"now_ns", "readers", b"readers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "cursor", b"cursor", "first", b"first", "first_ns", b"first_ns", "index_applied", b"index_applied", "keep_ms", b"keep_ms", "last", b"last", "now_ns", b"now_ns", "readers", b"readers", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -351,6 +409,8 @@ class FollowRequest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     AFTER_NS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    IS_MIRROR_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Start after this index. 0 means the beginning."""
     digest: _builtins.bytes
@@ -361,6 +421,10 @@ class FollowRequest(_message.Message):
     """
     after_ns: _builtins.int
     """With `source_cluster`, a time no later than that of the record `after`."""
+    cursor: _builtins.str
+    """Set by a mirror: the cursor of its state. A cluster whose history lacks it says where the histories part."""
+    is_mirror: _builtins.bool
+    """The caller is a mirror, so other readers cannot use up its streams."""
     def __init__(
         self,
         *,
@@ -368,10 +432,12 @@ class FollowRequest(_message.Message):
         digest: _builtins.bytes = ...,
         source_cluster: _builtins.str = ...,
         after_ns: _builtins.int = ...,
+        cursor: _builtins.str = ...,
+        is_mirror: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "digest", b"digest", "source_cluster", b"source_cluster"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "cursor", b"cursor", "digest", b"digest", "is_mirror", b"is_mirror", "source_cluster", b"source_cluster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -391,6 +457,7 @@ class Batch(_message.Message):
     INDEX_APPLIED_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    SOURCE_COUNT_FIELD_NUMBER: _builtins.int
     records: _builtins.bytes
     """A serialized Records message."""
     deflated: _builtins.bool
@@ -407,6 +474,8 @@ class Batch(_message.Message):
     """The steady time of that entry."""
     trouble: _builtins.str
     """Why a mirror that passes on records receives none from its source."""
+    source_count: _builtins.int
+    """The count of the source's position. A mirror that passes on records sets it only when it has news from its source."""
     def __init__(
         self,
         *,
@@ -418,12 +487,15 @@ class Batch(_message.Message):
         index_applied: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         trouble: _builtins.str = ...,
+        source_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_source_count", b"_source_count", "source_count", b"source_count"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deflated", b"deflated", "first", b"first", "index_applied", b"index_applied", "last", b"last", "now_ns", b"now_ns", "records", b"records", "size", b"size", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_source_count", b"_source_count", "deflated", b"deflated", "first", b"first", "index_applied", b"index_applied", "last", b"last", "now_ns", b"now_ns", "records", b"records", "size", b"size", "source_count", b"source_count", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__source_count: _TypeAlias = _typing.Literal["source_count"]  # noqa: Y015
+    _WhichOneofArgType__source_count: _TypeAlias = _typing.Literal["_source_count", b"_source_count"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__source_count) -> _WhichOneofReturnType__source_count | None: ...
 
 Global___Batch: _TypeAlias = Batch  # noqa: Y015
 
@@ -469,6 +541,12 @@ class Record(_message.Message):
     SHOWS_DAMAGE_FIELD_NUMBER: _builtins.int
     STEP_NUMBERS_FIELD_NUMBER: _builtins.int
     UNCHANGED_STEPS_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    COUNT_BEFORE_FIELD_NUMBER: _builtins.int
+    EPOCH_BEFORE_FIELD_NUMBER: _builtins.int
+    PARENTS_FIELD_NUMBER: _builtins.int
+    MIRRORED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The entry's index. Indexes are not consecutive, because Raft's own entries have no records."""
     previous: _builtins.int
@@ -483,6 +561,14 @@ class Record(_message.Message):
     """The 16-byte chain digest of all changes up to here (docs/internals/state-images.md)."""
     shows_damage: _builtins.bool
     """Whether the entry found new damage or has a repair, so that another copy of the state may give another result."""
+    count: _builtins.int
+    """The count of the state's position in history after the entry."""
+    epoch: _builtins.int
+    """The epoch of that position."""
+    count_before: _builtins.int
+    """The count before the entry. It equals `count` if the entry has no position of its own."""
+    epoch_before: _builtins.int
+    """The epoch before the entry."""
     @_builtins.property
     def errnos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The errno of each item, or 0 for success. Empty if all succeeded."""
@@ -503,6 +589,14 @@ class Record(_message.Message):
     def unchanged_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The positions in `step_numbers` of the steps that changed nothing."""
 
+    @_builtins.property
+    def parents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Like `numbers`, the directory of each item's inode, or 0 if it has none or several."""
+
+    @_builtins.property
+    def mirrored(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
+        """At a mirror, the results and positions of the source's entry in each item. `index` is 0 if that entry was not applied."""
+
     def __init__(
         self,
         *,
@@ -518,10 +612,16 @@ class Record(_message.Message):
         shows_damage: _builtins.bool = ...,
         step_numbers: _abc.Iterable[_builtins.int] | None = ...,
         unchanged_steps: _abc.Iterable[_builtins.int] | None = ...,
+        count: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        count_before: _builtins.int = ...,
+        epoch_before: _builtins.int = ...,
+        parents: _abc.Iterable[_builtins.int] | None = ...,
+        mirrored: _abc.Iterable[Global___Record] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "count_before", b"count_before", "digest", b"digest", "epoch", b"epoch", "epoch_before", b"epoch_before", "errnos", b"errnos", "index", b"index", "mirrored", b"mirrored", "now_ns", b"now_ns", "numbers", b"numbers", "parents", b"parents", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,7 +43,7 @@ class ChangelogServicer(object):
 
     def Watch(self, request, context):
         """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
-        position.
+        cursor.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,11 +4,12 @@ isort:skip_file
 The changelog, which records every applied log entry in order, and the mirrors that follow it. Every metadata server offers
 both services on its gRPC port. docs/reference/changelog.md has the guarantees.
 
-Streams have no gaps, and can be resumed at an index (see Changes.index). Watch, Stat and Sync follow the rules of
-meta_service.proto for authentication and for `raw_` twins.
+A reader of Watch gets every change once, or an error. To resume, it repeats its request with the last `cursor`, at any node of
+the cluster or of a mirror. Watch, Stat and Sync follow the rules of meta_service.proto for authentication and for `raw_` twins.
 
-Errors are as in admin.proto. A request for records that are no longer kept gives OUT_OF_RANGE, with the first available
-index in the trailer "keelfs-first". A `digest` from another history gives DATA_LOSS.
+Errors are as in admin.proto. Records that are no longer kept give OUT_OF_RANGE, a cursor from another history DATA_LOSS, and
+the removal of the watched path NOT_FOUND. The trailer "keelfs-cursor" says where a new watch can start, and "keelfs-nodes"
+names other nodes to ask.
 """
 
 from collections import abc as _abc
@@ -43,7 +44,7 @@ class ChangelogStub:
     def __new__(cls, channel: _aio.Channel) -> ChangelogAsyncStub: ...
     Watch: _grpc.UnaryStreamMultiCallable[_changelog_pb2.WatchRequest, _changelog_pb2.Changes]
     """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
-    position.
+    cursor.
     """
     Stat: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.StatRequest, _changelog_pb2.StatReply]
     """Stat returns the range of records that the answering node keeps."""
@@ -59,7 +60,7 @@ class ChangelogAsyncStub(ChangelogStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.UnaryStreamMultiCallable[_changelog_pb2.WatchRequest, _changelog_pb2.Changes]  # type: ignore[assignment]
     """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
-    position.
+    cursor.
     """
     Stat: _aio.UnaryUnaryMultiCallable[_changelog_pb2.StatRequest, _changelog_pb2.StatReply]  # type: ignore[assignment]
     """Stat returns the range of records that the answering node keeps."""
@@ -78,7 +79,7 @@ class ChangelogServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_changelog_pb2.Changes], _abc.AsyncIterator[_changelog_pb2.Changes]]:
         """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
-        position.
+        cursor.
         """
 
     @_abc_1.abstractmethod

@@ -48,8 +48,8 @@ class Change:
     """One change that took effect (docs/reference/changelog.md).
 
     Paths are relative to the volume object's root, as of the time of the change. A path is None if it is unknown, lies outside
-    that root, or does not apply to the operation. `new_path` is the target of a rename. Pass `position` to `watch(after=)` to
-    resume after this change.
+    that root, or does not apply to the operation. `new_path` is the target of a rename. Pass `cursor` to `watch(after=)` to
+    resume after this change. `rescan` means that it has brought names that the stream does not list.
     """
 
     op: str
@@ -57,8 +57,9 @@ class Change:
     new_path: str | None
     time_ns: int
     identity: str
-    position: str
+    cursor: str
     details: dict[str, Any]
+    rescan: bool = False
 
 
 def _addresses(config: Config) -> tuple[str, ...]:
@@ -122,22 +123,19 @@ class Watch:
 
     def _open(self, config: Config, path: bytes, after: str | None) -> None:
         client = self._client = _connect(config)
-        from keelfs.rpc.changes import Changes, Position
+        from keelfs.rpc.changes import Changes
 
         def follow_nodes() -> None:
             client.addresses = _addresses(config)
 
         try:
-            probe = Changes(client, volume=config.url.volume, path=path, once=True, patience_s=0.0)
-            for _ in probe:  # this checks the grant, and finds the current position
-                pass
+            self._source = Changes(
+                client, volume=config.url.volume, path=path, after=after, done=True, before_retry=follow_nodes
+            )
+            self._source.start()  # this checks the grant and the cursor
         finally:
             if self._is_closed:
                 client.close()
-        position = probe.position if after is None else Position.parse(after)
-        self._source = Changes(
-            client, volume=config.url.volume, path=path, after=position, done=True, before_retry=follow_nodes
-        )
 
     def __iter__(self) -> Self:
         return self
@@ -171,7 +169,7 @@ class Watch:
 
     def _convert(self, change: changes.Change) -> Change:
         path, new_path = self._relative_path(change.path), self._relative_path(change.new_path)
-        return Change(change.op, path, new_path, change.time_ns, change.identity, str(change.position), change.details)
+        return Change(change.op, path, new_path, change.time_ns, change.identity, change.cursor, change.details, change.rescan)
 
     def _relative_path(self, path: bytes | None) -> str | None:
         return None if path is None else path_below(self._top, self._junction + b"/" + path)

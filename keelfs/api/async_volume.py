@@ -654,13 +654,14 @@ class AsyncVolume:
     async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:
         """Return a stream of the changes below a directory. Close it when done.
 
-        The stream starts now, or `after` the position of an earlier change. This needs access to the admin port, and a
-        certificate whose grant is not limited to certain users.
+        The stream starts now, or `after` the cursor of an earlier change. To resume, pass the same path, even if the directory
+        was renamed. This needs access to the admin port, and a certificate whose grant is not limited to certain users.
         """
         with OsErrors(path):
             paths = await self._paths()
             resolved = await paths.place(path, follow=True)
-            await paths.require(resolved._replace(needs_directory=True).existing(), os.R_OK)
+            if after is None:
+                await paths.require(resolved._replace(needs_directory=True).existing(), os.R_OK)
             await paths.files.syncfs()
             all_components = resolved.way if resolved.name in DOTS else [*resolved.way, resolved.name]
             top, components = await paths.last_volume(all_components)

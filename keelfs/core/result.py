@@ -38,6 +38,8 @@ class Result(NamedTuple):
     again     the operation was applied before, and this is its stored result
     former_parent  link: the inode's previous parent, if it had only one name; not stored
     deleted   sweep: the inodes that no longer exist; not stored
+    directories    sweep: (inode, parent, name) for each directory that lost its name inside a removed tree; not stored
+    position  a mirrored record: the count and the epoch of the state's position after it; not stored
     """
 
     errno: int = 0
@@ -57,3 +59,5 @@ class Result(NamedTuple):
     again: bool = False
     former_parent: int = 0
     deleted: tuple[int, ...] = ()
+    directories: tuple[tuple[int, int, bytes], ...] = ()
+    position: tuple[int, int] = (0, 0)

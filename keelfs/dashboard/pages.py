@@ -21,7 +21,6 @@ from keelfs.dashboard.answers import is_refusal, is_unreachable
 from keelfs.dashboard.kubernetes import kubernetes, kubernetes_info
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2, admin_pb2
-from keelfs.rpc.changes import Position
 
 #: The variables of a template.
 TemplateContext = dict[str, Any]
@@ -284,7 +283,8 @@ async def changelog(visit: Visit) -> TemplateContext:
 
 async def _changes(visit: Visit, volume: str) -> TemplateContext:
     path, before = visit.path(volume), visit.query.text("before")
-    query = change_search.ChangeQuery(volume, path, visit.query.text("search"), Position.parse(before) if before else None)
+    place = change_search.Place.parse(before) if before else None
+    query = change_search.ChangeQuery(volume, path, visit.query.text("search"), place)
     return {"path": path, "results": await visit.ask(questions.CHANGES, query)}
 
 

@@ -33,6 +33,7 @@ from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecu
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.access_calls import AccessCalls
+from keelfs.protocol.cursors import NODES_KEY, refusal_of
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protocol.grpc_errors import NOT_SENT, is_interruption, trailers_of
 from keelfs.protocol.volume_lists import all_volumes
@@ -47,6 +48,7 @@ from keelfs.protos import (
     raft_pb2,
     referral,
 )
+from keelfs.rpc.node_search import NodeSearch
 
 T = TypeVar("T")
 
@@ -69,9 +71,6 @@ _SERVICES: Final[dict[str, Any]] = {
 
 #: Reasons of a refusal after which the call certainly had no effect, and may soon succeed.
 _RETRYABLE_REASONS: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls", "moving")
-
-#: Changelog errors after which another node may succeed: this node is down, or lacks the requested changes.
-_NODE_LOCAL_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
 _BROKEN_CONNECTION_TEXT: Final = "broke, and the command may have taken effect"
 #: gRPC's text when it closed a connection after a long silence.
@@ -224,7 +223,8 @@ class AdminClient(FileCalls, AccessCalls):
                 return
             except _Referred as redirect:
                 if has_yielded:
-                    raise ClientError("the volume has moved to another Raft group; repeat the command") from None
+                    message = "the volume has moved to another Raft group; repeat the command"
+                    raise ClientError(message, errno=_errno.EREMOTE) from None
                 if hops == _HOPS_MAX:
                     until_s = time.monotonic() + self.election_s
                 elif time.monotonic() > until_s:
@@ -501,36 +501,38 @@ class AdminClient(FileCalls, AccessCalls):
         return next(self._follow_referrals(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        """Stream changes from the first node that can provide them, until that node stops.
+        """Stream changes from the first node that can provide them, until that node stops. Raises WatchRefused too.
 
-        If a node has trimmed the requested changes, or they are damaged there, the next node is tried.
+        If a node lacks the changes, the others are tried, and then those that it names, which may be at another site.
         """
         return self._follow_referrals(partial(AdminClient._watch_here, request=request))
 
     def _watch_here(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        best_error: ClientError | None = None
-        for node in self.addresses:
-            has_yielded, stream = False, None
+        search = NodeSearch(self.addresses, request)
+        while node := search.next_node():
+            stream = None
             try:
                 self._check_reachable(node)
-                stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(request, **self._options(None))
+                stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(search.request, **self._options(None))
                 for batch in stream:
-                    has_yielded = True
+                    search.note_message(batch)
                     yield batch
-                return
+                if search.is_done_at(node):
+                    return
             except _NotHere as unreachable:
-                best_error = best_error or unreachable.error
+                search.note_failure(node, unreachable.error, ())
             except grpc.RpcError as error:
-                failure = self._failure(node, error, reads=True).error
-                if has_yielded or error.code() not in _NODE_LOCAL_CODES or isinstance(failure, _Referred):
+                failure, trailers = self._failure(node, error, reads=True).error, trailers_of(error)
+                if isinstance(failure, _Referred):
                     raise failure from error
-                if best_error is None or best_error.exit_code == ExitCode.UNAVAILABLE:
-                    best_error = failure
+                if error.code() is grpc.StatusCode.UNAVAILABLE:
+                    self.addresses = tuple(sorted(self.addresses, key=lambda address: address == node))  # try this node last
+                named = filter(None, trailers.get(NODES_KEY, "").split(","))
+                search.note_failure(node, refusal_of(failure, trailers), _resolve_wildcards(named, parse_address(node)))
             finally:
                 if stream is not None:
                     stream.cancel()
-        assert best_error is not None
-        raise best_error
+        raise search.best_error()
 
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]

@@ -4,10 +4,11 @@
 
     with watch("/mnt/home/projects") as changes:
         for change in changes:
-            print(change.op, change.path, change.position)
+            print(change.op, change.path, change.cursor)
 
-When its node stops, a stream continues at another one, without gap or duplicate. A program that saves `change.position` can
-continue from there after a restart. Calls block; a stream belongs to one thread.
+A reader gets every change once, or an error. When its node stops, a stream continues at another one. A program that saves
+`change.cursor` can continue from there after a restart, at any node of the cluster or of a mirror. If that is impossible, the
+iteration raises WatchRefused. Calls block; a stream belongs to one thread.
 """
 
 from __future__ import annotations
@@ -15,47 +16,25 @@ from __future__ import annotations
 import errno as _errno
 import json
 import os
-import re
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
+from keelfs.protocol import cursors
+from keelfs.protocol.cursors import BEGINNING as BEGINNING
+from keelfs.protocol.cursors import Refusal as Refusal
+from keelfs.protocol.cursors import WatchRefused as WatchRefused
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2, text_names
 from keelfs.rpc.mount_client import calls_for
 
 RETRY_TIMEOUT_S: Final = 60.0
 _RETRY_DELAY_S: Final = 0.3
-_POSITION: Final = re.compile(r"(\d{1,19})(?:\.(\d{1,9}))?")
-_WHOLE_ENTRY: Final = 2**32
-
-
-class Position(NamedTuple):
-    """A position in the changelog, just after a change.
-
-    `4711.3` is after operation 3 of log entry 4711, and `4711` is after the whole entry.
-    """
-
-    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
-    item: int = _WHOLE_ENTRY
-
-    @classmethod
-    def parse(cls, text: str) -> Position:
-        """Parse a position such as `4711` or `4711.3`. Raises ClientError."""
-        match = _POSITION.fullmatch(text)
-        if match is None:
-            raise ClientError(
-                f"{text!r} is not a position; write it as it was shown, for example 4711 or 4711.3", exit_code=ExitCode.USAGE
-            )
-        return cls(int(match[1]), _WHOLE_ENTRY if match[2] is None else int(match[2]))
-
-    def __str__(self) -> str:
-        return str(self.index) if self.item == _WHOLE_ENTRY else f"{self.index}.{self.item}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,10 +42,11 @@ class Change:
     """One operation in the changelog.
 
     Paths are relative to the volume's root at the time of the change. A path is None if it is unknown or the operation has
-    none. `errno` is 0 if the operation succeeded. `unchanged` means that it had already taken effect.
+    none. `errno` is 0 if the operation succeeded. `unchanged` means that it had already taken effect. `rescan` means that it
+    has brought names that the stream does not list: look at its paths, or at the whole tree if it has none.
     """
 
-    position: Position
+    cursor: str
     time_ns: int
     op: str
     volume: str
@@ -81,11 +61,17 @@ class Change:
     unchanged: bool
     details: dict[str, Any]
     identity: str = ""  # authenticated by the server; `client` is how the mount describes itself
+    rescan: bool = False
+    index: int = 0  # the record and the number in it, which differ between sites
+    item: int = 0
 
     @classmethod
     def of(cls, message: changelog_pb2.Change) -> Change:
         return cls(
-            position=Position(message.index, message.item),
+            cursor=message.cursor,
+            rescan=message.rescan,
+            index=message.index,
+            item=message.item,
             time_ns=message.time_ns,
             op=message.op,
             volume=message.volume,
@@ -105,7 +91,8 @@ class Change:
     def as_json(self) -> dict[str, Any]:
         """Return the change in the stable schema of docs/reference/changelog.md. `os.fsencode` restores a path's bytes."""
         return {
-            "position": str(self.position),
+            "cursor": self.cursor,
+            "position": self.cursor,
             "time_ns": self.time_ns,
             "op": self.op,
             "volume": self.volume or None,
@@ -119,12 +106,17 @@ class Change:
             "identity": self.identity or None,
             "error": _errno.errorcode.get(self.errno, str(self.errno)) if self.errno else None,
             "unchanged": self.unchanged,
+            "rescan": self.rescan,
             "details": self.details,
         }
 
 
 class Changes:
-    """An endless iterator over changes, and a context manager. `position` is just after the last change returned."""
+    """An endless iterator over changes, and a context manager.
+
+    `cursor` is after the last change returned, and advances with heartbeats. After a stream with `once` has ended,
+    `is_up_to_date` is false if it was read at a mirror that lags, or at a cluster that was replaced.
+    """
 
     def __init__(
         self,
@@ -132,25 +124,49 @@ class Changes:
         *,
         volume: str = "",
         path: bytes = b"",
-        after: Position | None = None,
+        after: str | None = None,
         done: bool = False,
         once: bool = False,
         patience_s: float = RETRY_TIMEOUT_S,
         before_retry: Callable[[], None] = lambda: None,
     ) -> None:
-        """Iterate from the position `after`, or from now if it is None. Closing the iterator also closes `client`.
+        """Iterate from the cursor `after`, or from now if it is None. Closing the iterator also closes `client`.
 
         With `done`, yield only changes that took effect. With `once`, stop after catching up. If no node responds for
         `patience_s` seconds, the iteration raises ClientError.
         """
+        if after is not None:
+            try:
+                cursors.decode(after)
+            except ValueError as error:
+                client.close()
+                raise ClientError(str(error), exit_code=ExitCode.USAGE, errno=_errno.EINVAL) from None
         self._client = client
         self._base_request: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
-        self._digest = b""
         self._patience_s = patience_s
         self._before_retry = before_retry
+        self._messages = self._receive()
         self._source = self._stream()
-        self.position = after
-        self.has_gap = False  # with `once`: a period in which the cluster was a mirror has been skipped
+        self._has_started = False
+        self.cursor = after
+        self.is_up_to_date = False
+
+    def start(self) -> str:
+        """Connect now instead of at the first change, and return the cursor. Raises ClientError at once if no node accepts."""
+        if not self._has_started:
+            patience_s, self._patience_s = self._patience_s, 0.0
+            self.cursor = next(self._messages).cursor
+            self._patience_s = patience_s
+        assert self.cursor is not None
+        return self.cursor
+
+    def skip_to(self, cursor: str) -> None:
+        """Continue after another cursor, such as that of a WatchRefused."""
+        self._source.close()
+        self._messages.close()
+        self.cursor = cursor
+        self._messages = self._receive()
+        self._source = self._stream()
 
     def __iter__(self) -> Iterator[Change]:
         return self._source
@@ -166,58 +182,62 @@ class Changes:
 
     def close(self) -> None:
         self._source.close()
+        self._messages.close()
         self._client.close()
 
     def _stream(self) -> Generator[Change, None, None]:
-        last_contact_s, had_contact = time.monotonic(), False
+        for batch in self._messages:
+            for message in batch.changes:
+                self.cursor = message.cursor
+                yield Change.of(message)
+            self.cursor, self.is_up_to_date = batch.cursor, batch.up_to_date
+
+    def _receive(self) -> Generator[changelog_pb2.Changes, None, None]:
+        """Yield the messages of one stream after another. The caller must update `cursor` after each."""
+        failing_s: float | None = None  # since when the reader has waited in vain
         while True:
             try:
                 request = self._request()
                 # `once`, `from_now` and a path are all interpreted against the current state. So first wait until the changelog
                 # has the changes that are still in the mounts' journals.
-                if not had_contact and (request.once or request.from_now or request.raw_path):
+                if not self._has_started and (request.once or request.from_now or request.raw_path):
                     self._client.sync_changelog(request.volume)
                 for batch in self._client.watch(request):
-                    last_contact_s, had_contact = time.monotonic(), True
-                    yield from self._new_changes(batch)
+                    # A node that only accepts the stream must not keep the reader waiting forever.
+                    if batch.changes or batch.up_to_date or batch.cursor != self.cursor:
+                        failing_s = None
+                    self._has_started = True
+                    yield batch
             except ClientError as error:
-                # After a first success, a refused connection means that the node is stopping or starting.
-                is_connection_refused = error.exit_code == ExitCode.DENIED and not error.errno
-                is_transient = error.exit_code == ExitCode.UNAVAILABLE or (had_contact and is_connection_refused)
-                if not is_transient or time.monotonic() > last_contact_s + self._patience_s:
+                failing_s = time.monotonic() if failing_s is None else failing_s
+                if not self._is_transient(error) or time.monotonic() >= failing_s + self._patience_s:
                     raise
                 time.sleep(_RETRY_DELAY_S)
                 self._before_retry()
             else:
                 return
 
+    def _is_transient(self, error: ClientError) -> bool:
+        if isinstance(error, WatchRefused):
+            # After a failover, the readers of several nodes may crowd one for a while.
+            return self._has_started and error.reason is Refusal.TOO_MANY_READERS
+        if error.errno == _errno.EREMOTE:
+            return True  # the volume's new Raft group says where to continue
+        # After a first success, a refused connection means that the node is stopping or starting.
+        is_connection_refused = error.exit_code == ExitCode.DENIED and not error.errno
+        return error.exit_code == ExitCode.UNAVAILABLE or (self._has_started and is_connection_refused)
+
     def _request(self) -> changelog_pb2.WatchRequest:
-        request, position = changelog_pb2.WatchRequest(), self.position
-        request.CopyFrom(self._base_request)
-        if position is None:
-            request.from_now = True
-        elif position.item != _WHOLE_ENTRY:  # the rest of that entry is still to come
-            request.after = max(position.index - 1, 0)
-        else:
-            request.after, request.digest = position.index, self._digest
+        request = changelog_pb2.WatchRequest(cursor=self.cursor, from_now=self.cursor is None)
+        request.MergeFrom(self._base_request)
         return request
 
-    def _new_changes(self, batch: changelog_pb2.Changes) -> Iterator[Change]:
-        self.has_gap |= batch.has_gap
-        for message in batch.changes:
-            change = Change.of(message)
-            if self.position is None or change.position > self.position:
-                self.position, self._digest = change.position, b""
-                yield change
-        if self.position is None or batch.index >= self.position.index:
-            self.position, self._digest = Position(batch.index), batch.digest
 
-
-def watch(target: str | os.PathLike[str], *, after: Position | None = None, done: bool = True, admin: str = "") -> Changes:
+def watch(target: str | os.PathLike[str], *, after: str | None = None, done: bool = True, admin: str = "") -> Changes:
     """Watch the changes below `target`: a path on a mount, or keel://host[:port]/volume[/subdir]. Raises ClientError.
 
-    The directory is tracked by its inode, so it may be renamed. Moving a file out of it is reported, but later changes to that
-    file are not.
+    The directory is tracked by its inode, so it may be renamed: resume with the same `target`. Moving a file out of it is
+    reported, but later changes to that file are not.
     """
     url = target_url(os.fspath(target))
     return Changes(calls_for(os.fspath(target), admin), volume=url.volume, path=url.subdir, after=after, done=done)

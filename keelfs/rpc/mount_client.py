@@ -10,7 +10,7 @@ import errno
 import itertools
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +22,7 @@ from keelfs.client.session.terms import Terms
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config import target as targets
 from keelfs.config.target import InodeLocation, MountTableEntry
+from keelfs.protocol.cursors import refusal_of
 from keelfs.protocol.file_calls import REPLIES, FileCalls
 from keelfs.protos import admin_pb2, changelog_pb2, command_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -223,7 +224,15 @@ class MountCalls(FileCalls):
         return self._call("Changelog.Stat", changelog_pb2.StatRequest(volume=volume))  # type: ignore[no-any-return]
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        return self._pieces("Changelog.Watch", request)
+        trailers: Mapping[str, str] = {}
+        try:
+            for message in self._pieces("Changelog.Watch", request):
+                if message.trailers:
+                    trailers = message.trailers
+                else:
+                    yield message
+        except ClientError as error:
+            raise refusal_of(error, trailers) from error.__cause__
 
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
         (reply,) = self._pieces(method, request)

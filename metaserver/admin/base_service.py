@@ -251,7 +251,7 @@ async def abort(error: Exception, service: AdminPortService, context: grpc.aio.S
     """End a call with the status for this error."""
     leader = service.leader_admin()
     refusal = _translate(error, leader)
-    trailers = [("keelfs-errno", str(refusal.errno)), ("keelfs-reason", refusal.reason), *refusal.trailers]
+    trailers = [("keelfs-errno", str(refusal.errno)), ("keelfs-reason", str(refusal.reason)), *refusal.trailers]
     if refusal.reason == "not-leader":
         trailers.append(("keelfs-leader", leader))
     await context.abort(code_of(refusal), wire.printable(str(refusal)), tuple(trailers))

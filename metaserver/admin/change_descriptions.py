@@ -9,7 +9,6 @@ Compound operations (`run` and `create_file`) are shown as the single changes th
 
 from __future__ import annotations
 
-import itertools
 import json
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final, NamedTuple
@@ -21,14 +20,19 @@ from keelfs.base.proto_fields import is_repeated
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
 from keelfs.core.declaration import Does
-from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
+from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, RENAME_WHITEOUT, SetAttrValid
 from keelfs.core.errors import FsError
+from keelfs.core.inode import ancestors
 from keelfs.core.operations import OPERATIONS, types_that
+from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.path_history import Moment, PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
+from keelfs.metaserver.changelog.places import Cursors, LoggedEntry, Start, entries_of
+from keelfs.metaserver.errors import MetaserverError
+from keelfs.protocol.cursors import Cursor
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, text_names, wide_times
 
 #: Fields that are left out of the details, because they are internal or shown elsewhere in a Change.
@@ -46,6 +50,18 @@ _WIDE_TIMES: Final = ("atime", "mtime")
 _HOUSEKEEPING: Final = frozenset(kind for kind, op in OPERATIONS.items() if not op.declared.visible)
 
 _REMOVING: Final = {op.declared.kind for op in types_that(Does.REMOVE_NAME) - types_that(Does.ADD_NAME)}
+_MOVING: Final = {op.declared.kind for op in types_that(Does.MOVE_DIRECTORY)}
+#: Operations that concern every reader of their volume. A repair may concern any volume.
+_SWEEPING: Final = frozenset({"repair", "finish_load"})
+_IN_TRASH: Final = b"/" + trash.NAME + b"/"
+
+
+class Undescribed(MetaserverError):
+    """The record at `index` has a source's entries without their results, as release 0.4.0 wrote them at a mirror."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"record {index} does not say what the source's entries did")
+        self.index = index
 
 
 class ChangeFilter(NamedTuple):
@@ -78,47 +94,50 @@ class _Part(NamedTuple):
 class Describer:
     """Describes records for one reader."""
 
-    def __init__(self, txn: ReadTxn, history: PathHistory, paths: PastPaths, change_filter: ChangeFilter) -> None:
+    def __init__(
+        self, txn: ReadTxn, history: PathHistory, paths: PastPaths, change_filter: ChangeFilter, cursors: Cursors | None = None
+    ) -> None:
         self._txn = txn
         self._history = history
         self._paths = paths
         self._filter = change_filter
+        self._cursors = cursors or Cursors(txn, Cursor())
         self._volumes: dict[int, str] = {}
-        self.has_seen_mirror_period = False  # set once a record dates from a time when this cluster was a mirror
 
-    async def changes(self, record: changelog_pb2.Record) -> AsyncIterator[changelog_pb2.Change]:
-        """The requested changes of a record, in order. Raises Damaged."""
+    async def changes(self, record: changelog_pb2.Record, start: Start | None = None) -> AsyncIterator[changelog_pb2.Change]:
+        """The requested changes of a record, in order, except those before `start`. Raises Damaged, Undescribed."""
+        in_record = items_before = 0
         try:
-            entry = raft_pb2.LogEntry.FromString(record.payload)
-            operations = list(map(_op_of, entry.items))
+            for logged in entries_of(record):
+                outcome = logged.outcome
+                async for in_entry, (item_index, part) in paced(enumerate(_parts(logged, record.index))):
+                    in_record += 1
+                    errno = outcome.errnos[item_index] if item_index < len(outcome.errnos) else 0
+                    if self._filter.effective_only and (errno or part.unchanged or part.kind in _HOUSEKEEPING):
+                        continue
+                    if start is not None and start.has_seen(record.index, logged, in_entry, in_record - 1):
+                        continue
+                    moment = Moment(record.index, items_before + item_index, part.step)
+                    change = await self._change(logged, item_index, part, moment, failed=bool(errno))
+                    if change is None:
+                        continue
+                    change.index, change.item = record.index, in_record - 1
+                    change.errno, change.unchanged = errno, part.unchanged
+                    change.time_ns = logged.entry.wall_ns or outcome.now_ns or logged.entry.now_ns
+                    if logged.is_counted:
+                        change.cursor = self._cursors.text(Cursor(logged.position, in_entry + 1))
+                    else:
+                        change.cursor = self._cursors.text(Cursor(logged.position, in_record, record.index, record.digest))
+                    yield change
+                items_before += len(logged.entry.items)
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
-        self.has_seen_mirror_period |= any(kind in ("turn_mirror", "mirror_record") for kind, _ in operations)
-        unchanged, unchanged_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
-        positions, step_numbers = itertools.count(), enumerate(record.step_numbers)
-        async for item_index, (kind, op) in paced(enumerate(operations)):
-            errno = record.errnos[item_index] if item_index < len(record.errnos) else 0
-            number = record.numbers[item_index] if item_index < len(record.numbers) else 0
-            parts = [_Part(kind, op, number, item_index in unchanged and (kind == "run" or _is_about_inode(op)))]
-            if not errno and item_index not in unchanged:
-                if kind == "run" and record.step_numbers:
-                    parts = []
-                    steps = zip(footprint.steps(op), step_numbers, strict=False)
-                    for step_in_run, ((step_kind, step), (step_in_record, ino)) in enumerate(steps):
-                        is_unchanged = step_in_record in unchanged_steps
-                        parts.append(_Part(step_kind, getattr(step, step_kind), ino, is_unchanged, step.at_ns, step_in_run))
-                parts = [single for part in parts for single in _single_changes(part)]
-            async for part in paced(parts):
-                position = next(positions)
-                is_shown = not (self._filter.effective_only and (errno or part.unchanged or kind in _HOUSEKEEPING))
-                if is_shown and (change := await self._change(record, item_index, entry, part)) is not None:
-                    change.item, change.errno, change.unchanged = position, errno, part.unchanged
-                    yield change
 
     async def _change(
-        self, record: changelog_pb2.Record, item_index: int, entry: raft_pb2.LogEntry, part: _Part
+        self, logged: LoggedEntry, item_index: int, part: _Part, moment: Moment, *, failed: bool
     ) -> changelog_pb2.Change | None:
         kind, op, number = part[:3]
+        entry = logged.entry
         item = entry.items[item_index]
         session = item.session or getattr(op, "session", 0)
         author = self._history.session_info(session)
@@ -127,18 +146,25 @@ class Describer:
         else:
             volume = getattr(op, "volume_id", entry.volume if session or _is_about_inode(op) else 0)
         change_filter = self._filter
-        if change_filter.volume and volume != change_filter.volume:
+        has_effect = not (failed or part.unchanged)
+        is_sweeping = has_effect and kind in _SWEEPING and volume in (0, change_filter.volume)
+        if change_filter.volume and volume != change_filter.volume and not is_sweeping:
             return None
+        if is_sweeping and change_filter.scope is not None:
+            return changelog_pb2.Change(op=kind, volume=self._volume(volume), rescan=True)
         ino = number if _is_about_inode(op) else 0
-        failed = item_index < len(record.errnos) and record.errnos[item_index] != 0
-        trail, new_trail = await self._trails(
-            kind, op, ino or _inode_of(op), Moment(record.index, item_index, part.step), failed=failed
-        )
-        if change_filter.below and change_filter.below not in (ino, *trail.through, *new_trail.through):
+        trail, new_trail = await self._trails(kind, op, ino or _inode_of(op), moment, failed=failed)
+        below = change_filter.below
+        if below and ino and not getattr(op, "parent", 0) and item_index < len(logged.outcome.parents):
+            parent = logged.outcome.parents[item_index]
+            if ino == getattr(op, "ino2", 0):
+                new_trail = await self._corrected(new_trail, ino, parent, moment)
+            else:
+                trail = await self._corrected(trail, ino, parent, moment)
+        is_below = not below or below in (ino, *trail.through, *new_trail.through)
+        if not (is_below or is_sweeping or (has_effect and kind in _MOVING and await self._moves_watched(moment))):
             return None
         change = changelog_pb2.Change(
-            index=record.index,
-            time_ns=entry.wall_ns or record.now_ns,
             op=kind,
             volume=self._volume(volume),
             inode=ino or _inode_of(op),
@@ -151,8 +177,43 @@ class Describer:
         if cred is not None:
             change.uid, change.gid = cred.uid, cred.gid
         if change_filter.scope is None:
-            return _with_paths(change, trail.path, new_trail.path)
-        return _confined(change, trail, new_trail, change_filter.scope, change_filter.below)
+            shown: changelog_pb2.Change | None = _with_paths(change, trail.path, new_trail.path)
+        else:
+            shown = _confined(change, trail, new_trail, change_filter.scope, below)
+        if shown is not None and has_effect:
+            shown.rescan = kind in _SWEEPING or self._brings_names(shown, op, trail, new_trail)
+        return shown
+
+    async def _corrected(self, trail: Trail, ino: int, parent: int, moment: Moment) -> Trail:
+        """Return the trail of a file that was in `parent`, although it may have been moved or removed since.
+
+        A `parent` of 0 means that it had no name or several. A name below the watched directory is then preferred.
+        """
+        if parent and trail.through[-2:-1] != (parent,):
+            return Trail(b"", (*(await self._paths.of(parent, moment)).through, ino))
+        inode = None if parent or self._filter.below in trail.through else footprint.find(self._txn, ino)
+        for other in list(ancestors.parents_of(self._txn, inode)) if inode is not None else ():
+            if self._filter.below in (through := (await self._paths.of(other, moment)).through):
+                return Trail(b"", (*through, ino))
+        return trail
+
+    async def _moves_watched(self, moment: Moment) -> bool:
+        """Whether a change has moved, replaced or removed the watched directory or one above it."""
+        trail = await self._paths.of(self._filter.below, moment)
+        return any(self._history.is_moved_at(ino, moment) for ino in trail.through)
+
+    def _brings_names(self, change: changelog_pb2.Change, op: Any, trail: Trail, new_trail: Trail) -> bool:
+        """Whether a change has added something to the watched tree of which the reader knows nothing."""
+        below = self._filter.below
+        if change.op == "link":
+            return bool(below)  # the file may have been outside so far
+        if change.op != "rename":
+            return change.op == "clone"
+        if op.flags & RENAME_WHITEOUT:
+            return True
+        was_known = _is_known(text_names.read(change, "path"), trail, below)
+        is_known = _is_known(text_names.read(change, "new_path"), new_trail, below)
+        return was_known != is_known if op.flags & RENAME_EXCHANGE else is_known and not was_known
 
     async def _trails(self, kind: str, op: Any, ino: int, moment: Moment, *, failed: bool) -> tuple[Trail, Trail]:
         """Return the operation's first and second path, each with the inodes along it. A missing path is NOWHERE."""
@@ -197,6 +258,34 @@ class Describer:
                 return f"#{number}"
             self._volumes[number] = name
         return name
+
+
+def _is_known(path: bytes, trail: Trail, below: int) -> bool:
+    """Whether a reader that builds a tree from its changes has this path."""
+    return bool(path) and not path.startswith(_IN_TRASH) and (not below or below in trail.through)
+
+
+def _parts(logged: LoggedEntry, index: int) -> Iterator[tuple[int, _Part]]:
+    """Yield the single changes of an entry, each with the number of its item. Raises DecodeError, Undescribed."""
+    outcome = logged.outcome
+    unchanged, unchanged_steps = frozenset(outcome.unchanged), frozenset(outcome.unchanged_steps)
+    step_numbers = enumerate(outcome.step_numbers)
+    for item_index, (kind, op) in enumerate(map(_op_of, logged.entry.items)):
+        if kind == "mirror_record":
+            raise Undescribed(index)
+        errno = outcome.errnos[item_index] if item_index < len(outcome.errnos) else 0
+        number = outcome.numbers[item_index] if item_index < len(outcome.numbers) else 0
+        parts = [_Part(kind, op, number, item_index in unchanged and (kind == "run" or _is_about_inode(op)))]
+        if not errno and item_index not in unchanged:
+            if kind == "run" and outcome.step_numbers:
+                parts = []
+                steps = zip(footprint.steps(op), step_numbers, strict=False)
+                for step_in_run, ((step_kind, step), (step_in_record, ino)) in enumerate(steps):
+                    is_unchanged = step_in_record in unchanged_steps
+                    parts.append(_Part(step_kind, getattr(step, step_kind), ino, is_unchanged, step.at_ns, step_in_run))
+            parts = [single for part in parts for single in _single_changes(part)]
+        for part in parts:
+            yield item_index, part
 
 
 def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, below: int) -> bytes | None:

@@ -8,44 +8,44 @@ record.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from typing import Final
 
-from keelfs.base.paced import paced
 from keelfs.base.shares import leaves_reserve, reserve_of
-from keelfs.core import machine, reads
-from keelfs.core.cluster import mirror, moves
-from keelfs.metaserver.access.policy import Denied
+from keelfs.core import machine
+from keelfs.core.access.grant import Role
+from keelfs.core.cluster import history, mirror, succession
+from keelfs.core.cluster.history import Standing
+from keelfs.metaserver.admin import watched
 from keelfs.metaserver.admin.base_service import AdminPortService, answering, requested_path, streaming
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
-from keelfs.metaserver.admin.tenant import Tenant
+from keelfs.metaserver.admin.change_reader import READ_ERRORS, ChangeReader, other_history, other_nodes
+from keelfs.metaserver.admin.freshness import Confirmations, Freshness, Verdict
+from keelfs.metaserver.admin.watched import Watched
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory, RecordBatch
-from keelfs.metaserver.changelog.paths import PastPaths
+from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.mirror.chained_feed import ChainedFeed
 from keelfs.metaserver.resources import ServerResources
-from keelfs.protocol import wire
+from keelfs.protocol import cursors
+from keelfs.protocol.cursors import NODES_KEY, Cursor, Refusal
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 
 #: The number of concurrent streams is limited, because each one takes time on the event loop when there are many changes.
+#: Mirrors have as many again, which no other reader can take.
 READERS_MAX: Final = 64
-READERS_RESERVED: Final = 16  # how many of these streams are reserved for mirrors and administrators
-HEARTBEAT_S: Final = 1.0
+READERS_RESERVED: Final = 16  # how many of these streams are reserved for administrators
 GATHER_S: Final = 0.02
-#: A Watch message is normally sent at the end of an entry, once it has reached _MESSAGE_BYTES. At _MESSAGE_BYTES_MAX it is sent
-#: even in the middle of an entry: by default, gRPC clients refuse messages above 4 MiB, so a reader could never get past that
-#: entry.
-_MESSAGE_BYTES: Final = 64 << 10
-_MESSAGE_BYTES_MAX: Final = 2 << 20
 
-#: A tenant's name and the directory of its token; None for a mirror or an administrator.
+#: A tenant's name and the directory of its token, or a mirror's name. None for an administrator.
 _Reader = tuple[str, bytes] | None
+_Messages = AsyncGenerator[changelog_pb2.Changes, None]
 
 
 class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
@@ -54,17 +54,25 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     def __init__(self, resources: ServerResources, leadership: Leadership, changelog: Changelog | None) -> None:
         super().__init__(resources, leadership)
         self._changelog = changelog
+        self._freshness = Freshness(resources, leadership, self._wake)
         self._readers: list[_Reader] = []
+        self._mirrors: list[_Reader] = []
         self._closed = False
 
     def close(self) -> None:
         """End the streams, because the server stops."""
         self._closed = True
+        self._freshness.close()
+        self._wake()
+
+    def _wake(self) -> None:
         if self._changelog is not None:
-            self._changelog.close()
+            self._changelog.wake()
 
     @answering
     async def Stat(self, request: changelog_pb2.StatRequest, context: object) -> changelog_pb2.StatReply:
+        verdict = await self._freshness.with_owner.verdict() if request.confirm else Verdict(False)
+        verdict.require_no_error()
         log = self._log()
         return changelog_pb2.StatReply(
             first=log.first,
@@ -75,7 +83,9 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             keep_ms=int(log.keep_s * 1000),
             first_ns=self._resources.time.shown_ns(log.first_ns),
             now_ns=machine.last_time(self._txn),
-            readers=len(self._readers),
+            readers=len(self._readers) + len(self._mirrors),
+            cursor=Cursors(self._txn, Cursor()).text(Cursor(log.position, 0, log.last.index, log.last.digest)),
+            up_to_date=verdict.is_current,
         )
 
     @answering
@@ -94,11 +104,22 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         return changelog_pb2.SyncReply()
 
     @streaming
-    async def Follow(self, request: changelog_pb2.FollowRequest, context: object) -> AsyncGenerator[changelog_pb2.Batch, None]:
-        if request.source_cluster:
-            async for batch in self._source_records(request):
-                yield batch
-            return
+    async def Follow(self, request: changelog_pb2.FollowRequest, call: Call) -> AsyncGenerator[changelog_pb2.Batch, None]:
+        is_mirror = request.is_mirror or call.role is Role.MIRROR
+        reader = (call.caller.name, b"") if call.role is Role.MIRROR else None
+        with self._counted(self._mirrors if is_mirror else self._readers, reader):
+            batches = self._source_records(request) if request.source_cluster else self._own_records(request)
+            async with contextlib.aclosing(batches):
+                async for batch in batches:
+                    yield batch
+
+    async def _own_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
+        cursor = _decode(request.cursor)
+        if history.compare(self._txn, cursor.position) is not Standing.KNOWN:
+            await self._read_barrier()  # this node may be behind
+            standing = history.compare(self._txn, cursor.position)
+            if standing is Standing.LOST or (standing is Standing.AHEAD and self._is_owner()):
+                raise other_history(self._txn, cursor)
         if request.digest and request.after > self._txn.index_applied:
             await self._read_barrier()  # this node may be behind
             if request.after > self._txn.index_applied:
@@ -106,6 +127,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 raise AdminError(errno.EBADMSG, "other-history", f"{problem}, which was restored or is a different cluster")
         async for piece in self._pieces(request.after, request.digest):
             batch = changelog_pb2.Batch(index_applied=self._txn.index_applied, now_ns=machine.last_time(self._txn))
+            batch.source_count = history.position(self._txn).count
             if piece is not None:
                 batch.records, batch.deflated, batch.size = piece.records, piece.deflated, piece.size
                 batch.first, batch.last = piece.first, piece.last.index
@@ -114,6 +136,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _source_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
         """Yield the records that this mirror received from its source, unchanged. Raises AdminError when it has no more."""
         feed = ChainedFeed(request.source_cluster, request.after, request.digest)
+        counted_s = self._resources.clock()
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
             report, batch = self._leadership.source_report(), changelog_pb2.Batch()
             if report is None:
@@ -123,135 +146,194 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             else:
                 batch = await asyncio.to_thread(feed.batch, piece)
             batch.index_applied, batch.now_ns, batch.trouble = report.index, report.now_ns, report.trouble
+            if report.counted_s > counted_s:
+                batch.source_count, counted_s = report.source_count, report.counted_s
             yield batch
 
     @streaming
-    async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
-        log = self._log()
-        if request.once or request.from_now or requested_path(request):
-            # Catch up, so that this node has the changes that the reader's preceding Sync call has collected at the leader.
-            await self._read_barrier()
-        change_filter = await self._filter_for(request) if call.tenant is None else _tenant_filter(call.tenant, request)
-        if change_filter.volume and (position := mirror.find(self._txn)) is not None:
-            text = f"a mirror's changelog does not show the changes of a volume; watch its source at {position.source}"
-            raise AdminError(errno.EOPNOTSUPP, "mirror", text)
-        await self._require_own_position(request, change_filter.volume, log)
-        describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), change_filter)
-        after, digest = (log.last.index, log.last.digest) if request.from_now else (request.after, request.digest)
-        yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
-        until = min(request.until or log.last.index, log.last.index) if request.once else None
-        if until is not None and after >= until:
-            return
+    async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> _Messages:
         reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
-        has_gap = False
-        async for piece in self._pieces(after, digest, reader):
-            if call.tenant is not None and call.tenant.wider:
-                # The caller has a token. This check raises once the token's directory is no longer reachable, which ends the
-                # stream, as it would for a mount.
-                call.tops(request.volume)
-            if piece is None:
-                yield self._changes([], after, digest)
-                continue
-            changes: list[changelog_pb2.Change] = []
-            size = 0
-            async for record in paced(piece.decode().records):
-                if until is not None and record.index > until:
-                    yield self._changes(changes, after, digest)
-                    return
-                async for change in describer.changes(record):
-                    if size >= _MESSAGE_BYTES_MAX:
-                        yield self._changes(changes, after, digest)
-                        changes, size = [], 0
-                    changes.append(change)
-                    size += change.ByteSize()
-                if describer.has_seen_mirror_period and change_filter.volume and not has_gap:
-                    yield self._changes(changes, after, digest, has_gap=request.once)
-                    changes, size, has_gap = [], 0, True
-                    if not request.once:
-                        text = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
-                        advice = "compare the tree itself, and watch the site that owns the data now, without a position"
-                        raise AdminError(errno.ERANGE, "mirror", f"{text}; {advice}")
-                after, digest = record.index, record.digest
-                if size >= _MESSAGE_BYTES:
-                    yield self._changes(changes, after, digest)
-                    changes, size = [], 0
-            yield self._changes(changes, after, digest)
-            if until is not None and after >= until:
-                return
+        try:
+            with self._counted(self._readers, reader):
+                async with contextlib.aclosing(self._watch(request, call)) as messages:
+                    async for message in messages:
+                        yield message
+        except AdminError as error:
+            if call.tenant is not None and call.tenant.session_top:
+                yield changelog_pb2.Changes(trailers={"keelfs-reason": str(error.reason), **dict(error.trailers)})
+            raise
 
-    async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
-        """Refuse a changelog position that dates from before the volume moved to this Raft group.
-
-        Such a position is detected only if its index is before the move or beyond this group's changelog.
-        """
-        since = moves.find(self._txn, volume).since
-        if request.from_now or not since:
-            return
+    async def _watch(self, request: changelog_pb2.WatchRequest, call: Call) -> _Messages:
+        log, cursor = self._log(), _requested_cursor(request)
+        # Catch up, so that this node has the changes that the reader's preceding Sync call has collected at the leader.
         await self._read_barrier()
-        if request.after > log.last.index or (request.after < since and not request.once):
-            problem = f"the volume has moved to this Raft group at position {since}"
-            advice = "compare the tree itself, and watch without a position"
-            raise AdminError(errno.ERANGE, "moved", f"{problem}, and the other group's positions are not valid; {advice}")
+        is_current = cursor is not None and await self._confirm(once=request.once)
+        if cursor is not None:
+            await self._await_position(cursor)
+        target = watched.find(self._txn, request.volume, requested_path(request), cursor or Cursor(), call.tenant, self._find)
+        reader = ChangeReader(self._resources, log, target, effective_only=request.effective_only, entries_max=call.entries_max)
+        try:
+            if cursor is None:
+                await reader.start_window(request.after)
+                messages = self._window(reader, min(request.until, log.last.index))
+            else:
+                if request.from_now:
+                    reader.start_now()
+                else:
+                    await reader.start_at(cursor)
+                messages = self._history(reader, target, is_current=is_current) if request.once else self._live(reader, target)
+            yield reader.message()  # tells the reader the cursor from which it gets every change
+            async with contextlib.aclosing(messages):
+                async for message in messages:
+                    if call.tenant is not None and call.tenant.wider:
+                        # The caller has a token. This check raises once the token's directory is no longer reachable, which
+                        # ends the stream, as it would for a mount.
+                        call.tops(request.volume)
+                    yield message
+        except READ_ERRORS as error:
+            raise await reader.refusal(error) from error
+
+    async def _confirm(self, *, once: bool) -> bool:
+        """Return whether this node is up to date. Raises AdminError if it cannot become so, unless only history is read."""
+        if self._is_owner():
+            return True
+        verdict = await self._freshness.with_owner.verdict()
+        if not once:
+            verdict.require_no_error()
+        return verdict.is_current
+
+    def _is_owner(self) -> bool:
+        return mirror.find(self._txn) is None and succession.fence(self._txn) is None
+
+    async def _await_position(self, cursor: Cursor) -> None:
+        """Wait for a cursor's position if it may still arrive here. Raises AdminError if only the owner can judge it."""
+        log, loop = self._log(), asyncio.get_running_loop()
+        deadline_s = loop.time() + self._resources.config.wait_max_s
+        while not self._is_owner() and (standing := history.compare(self._txn, cursor.position)) is not Standing.KNOWN:
+            self._freshness.require_unfenced()
+            if standing is Standing.LOST:
+                return
+            if self._closed or loop.time() >= deadline_s:
+                message = "this mirror does not have the cursor's position yet; continue at its source, or try again"
+                raise AdminError(errno.EAGAIN, "behind", message, ((NODES_KEY, other_nodes(self._resources)),))
+            await log.wait_for_record(log.last.index, deadline_s - loop.time())
+
+    async def _window(self, reader: ChangeReader, until: int) -> _Messages:
+        async for message in reader.read(until):
+            yield message
+
+    async def _history(self, reader: ChangeReader, target: Watched, *, is_current: bool) -> _Messages:
+        absence = await self._absence(target)
+        async for message in reader.read(self._log().last.index):
+            yield message
+        reader.require_unmoved()
+        if absence:
+            raise reader.removed(absence)
+        last = reader.message()
+        last.up_to_date = is_current
+        yield last
+
+    async def _live(self, reader: ChangeReader, target: Watched) -> _Messages:
+        log, confirmations = self._log(), self._freshness.with_owner
+        used: Verdict | None = None
+        while not self._closed:
+            verdict = confirmations.poll()
+            news = None if verdict is used else verdict
+            absence = await self._absence(target) if news is not None else ""
+            async for message in reader.read(log.last.index):
+                if message.changes:
+                    yield message
+            reader.require_unmoved()
+            if absence:
+                raise reader.removed(absence)
+            # The reader may have been so slow that the verdict is no longer recent.
+            if news is not None and news is confirmations.poll():
+                used = news
+                news.require_no_error()
+                if news.is_current:
+                    heartbeat = reader.message()
+                    heartbeat.up_to_date = True
+                    yield heartbeat
+            await self._await_news(reader.after, confirmations, used)
+        raise _stopping()
+
+    async def _absence(self, target: Watched) -> str:
+        """Say that what is watched is gone, once the changelog has the change that removed it. Otherwise return ""."""
+        absence = target.absence()
+        if absence:
+            await self._read_barrier()  # the entry may be only partly applied
+        return absence
+
+    async def _await_news(self, after: int, confirmations: Confirmations, used: Verdict | None) -> None:
+        """Wait for records after an index, or for another verdict than `used`."""
+        log, verdict = self._log(), confirmations.poll()
+        if log.last.index > after or self._closed or not (verdict is None or verdict is used):
+            return
+        await log.wait_for_record(after, confirmations.pause_s)
+        if log.last.index > after:
+            await log.gather(after, GATHER_S)
 
     def _log(self) -> Changelog:
         if self._changelog is None:
-            raise AdminError(errno.EOPNOTSUPP, "no-changelog", "this node keeps no changelog (--changelog-size 0)")
+            message = "this node keeps no changelog (--changelog-size 0); ask another one"
+            raise AdminError(errno.EOPNOTSUPP, Refusal.NO_CHANGELOG, message, ((NODES_KEY, other_nodes(self._resources)),))
         return self._changelog
 
-    def _changes(
-        self, changes: list[changelog_pb2.Change], index: int, digest: bytes, *, has_gap: bool = False
-    ) -> changelog_pb2.Changes:
-        return changelog_pb2.Changes(
-            changes=changes, index=index, digest=digest, now_ns=machine.last_time(self._txn), has_gap=has_gap
-        )
-
-    async def _filter_for(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
-        """The filter for a request. Raises AdminError, FsError, ReplicationError."""
-        if not request.volume:
-            if requested_path(request):
-                raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
-            return ChangeFilter(effective_only=request.effective_only)
+    @contextlib.contextmanager
+    def _counted(self, readers: list[_Reader], reader: _Reader) -> Iterator[None]:
+        """Count a stream among `readers`. Raises AdminError if they are too many."""
+        limit, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(readers)
+        if count >= limit or (reader and not leaves_reserve(readers.count(reader), limit - count, reserve_of(limit))):
+            message = f"too many readers follow this node ({count}); end a `keelfs watch`, or ask another node"
+            raise AdminError(errno.EAGAIN, Refusal.TOO_MANY_READERS, message)
+        readers.append(reader)
         try:
-            volume = self._find(request.volume)
-        except AdminError:
-            await self._read_barrier()  # a node that has just started may not have applied the volume's creation yet
-            volume = self._find(request.volume)
-        path = requested_path(request).strip(b"/")
-        if len(path) > wire.PATH_BYTES_MAX:
-            raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
-        below = reads.at_path(self._txn, volume.root, path).ino if path else 0
-        return ChangeFilter(volume.id, below, request.effective_only)
+            yield
+        finally:
+            readers.remove(reader)
 
-    async def _pieces(self, after: int, digest: bytes, reader: _Reader = None) -> AsyncGenerator[RecordBatch | None, None]:
+    async def _pieces(self, after: int, digest: bytes) -> AsyncGenerator[RecordBatch | None, None]:
         """Yield the records after index `after` indefinitely, and None as a heartbeat while idle. Raises AdminError."""
-        log = self._log()
-        limit, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(self._readers)
-        if count >= limit or (reader and not leaves_reserve(self._readers.count(reader), limit - count, reserve_of(limit))):
-            raise AdminError(errno.EAGAIN, "too-many-readers", f"{count} readers follow this node; ask another one")
-        self._readers.append(reader)
-        try:
-            while not self._closed:
-                piece = await _read(log, after, digest)
-                if piece is None:
-                    await log.wait_for_record(after, HEARTBEAT_S)
-                    if log.last.index <= after:
-                        yield None
-                    else:
-                        await log.gather(after, GATHER_S)
-                    continue
+        log, confirmations = self._log(), self._freshness.in_cluster
+        used: Verdict | None = None
+        while not self._closed:
+            verdict = confirmations.poll()
+            piece = await _read(log, after, digest)
+            if piece is not None:
                 yield piece
                 after, digest = piece.last
-            raise AdminError(errno.EAGAIN, "stopping", "the server is stopping; continue at another node")
-        finally:
-            self._readers.remove(reader)
+                used = verdict
+                continue
+            if verdict is not None and verdict is not used:
+                used = verdict
+                verdict.require_no_error()
+                yield None
+            await self._await_news(after, confirmations, used)
+        raise _stopping()
 
 
-def _tenant_filter(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
-    """The filter for a caller with mount grants. Raises Denied, FsError."""
-    below, scope = tenant.find(request.volume, requested_path(request))
-    if scope.limits_users and not (below.is_dir and scope.subtree.owns(below)):
-        raise Denied("users may watch only their own directories, because the changelog ignores permissions; name one of yours")
-    return ChangeFilter(below.volume, below.ino, request.effective_only, scope)
+def _stopping() -> AdminError:
+    return AdminError(errno.EAGAIN, "stopping", "the server is stopping; continue at another node")
+
+
+def _requested_cursor(request: changelog_pb2.WatchRequest) -> Cursor | None:
+    """Return the cursor of a request, or None if it asks for a range of indexes. Raises AdminError."""
+    text = request.cursor or request.digest.decode(errors="replace")
+    if request.from_now:
+        return Cursor()
+    if request.once and request.until and not text:
+        return None
+    if request.after and not text:
+        problem = "an index does not say to which history it belongs, so changes could be skipped"
+        raise AdminError(errno.EINVAL, Refusal.BAD_CURSOR, f"{problem}; pass the `cursor` of a message or of Stat")
+    return _decode(text)
+
+
+def _decode(text: str) -> Cursor:
+    try:
+        return cursors.decode(text or cursors.BEGINNING)
+    except ValueError as error:
+        raise AdminError(errno.EINVAL, Refusal.BAD_CURSOR, str(error)) from error
 
 
 async def _read(log: Changelog, after: int, digest: bytes) -> RecordBatch | None:

@@ -51,6 +51,7 @@ from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.call_shares import CallShares
 from keelfs.metaserver.resources import ServerResources
+from keelfs.protocol.cursors import Refusal
 from keelfs.protos import admin_pb2, decoding
 from keelfs.protos.referral import RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
@@ -66,6 +67,10 @@ CATCH_UP_S: Final = 2.0
 #: The limit on concurrent calls for each name, except administrators and mirrors.
 CALLS_PER_NAME_MAX: Final = 16
 META_CALLS_PER_NAME_MAX: Final = 256  # calls of the Meta service are counted separately
+#: Watches never end, so they are counted separately too, also for administrators. Their limits are below that of a connection
+#: (port/admin_port.py), so that they cannot make a client's other calls wait.
+WATCHES_PER_NAME_MAX: Final = 16
+TRUSTED_WATCHES_MAX: Final = 64
 PUBLIC_BYTES_MAX: Final = 256 << 10  # the largest request of a public call
 _ADDRESS_MAX: Final = 64
 
@@ -80,6 +85,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         self.relay: Final = relay.Relay(resources.config.tls)
         self._running = CallShares()
         self._running_meta = CallShares()
+        self._running_watches = CallShares()
         self._reviews = BackgroundTasks()  # one task per streaming call, which rechecks the call's grants
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
@@ -259,18 +265,24 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def _count(self, method: str, caller: RemoteCaller, cleanup: contextlib.ExitStack) -> None:
         """Count a call against its caller's limit until `cleanup` exits. Raises AdminError at the limit."""
-        if self.is_trusted(caller):
+        is_trusted, is_watch = self.is_trusted(caller), method == "Changelog.Watch"
+        if is_trusted and not is_watch:
             return
         # Any client can sign a token in another's name. Charge such a call to the issuer, or it could use up the limit of the
         # other name.
         if caller.issuer and not self.has_grant(caller):
             caller = replace(caller, identity=caller.issuer)
-        if method in META:
+        if is_watch:
+            running, calls_max = self._running_watches, TRUSTED_WATCHES_MAX if is_trusted else WATCHES_PER_NAME_MAX
+        elif method in META:
             running, calls_max = self._running_meta, META_CALLS_PER_NAME_MAX
         else:
             running, calls_max = self._running, CALLS_PER_NAME_MAX
         if not running.has_room(caller, 1, calls_max):
             limit = f"the limit is {calls_max} for a name, and half of that for a token"
+            if is_watch:
+                message = f"you have too many watches at this node ({limit}); end one, or ask another node"
+                raise AdminError(errno.EAGAIN, Refusal.TOO_MANY_READERS, message)
             raise AdminError(errno.EAGAIN, "too-many-calls", f"too many calls are under way at this node ({limit}); try again")
         running.add(caller, 1)
         cleanup.callback(running.add, caller, -1)

@@ -155,8 +155,13 @@ class Tenant:
                 if inode is not None and scope.subtree.contains(inode):
                     return inode, scope
             raise gone(ino)
+        scope = self.scope_of(volume, path)
+        return scope.resolve(path), scope
+
+    def scope_of(self, volume: str, path: bytes) -> GrantScope:
+        """Return the scope that covers a path, which need not exist."""
         for scope in self._restricted_to("for this path", lambda grant: grant.covers(volume, path)).scopes(volume):
-            return scope.resolve(path), replace(scope, named=path)
+            return replace(scope, named=path)
         raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
     def account(self, account: admin_pb2.QuotaAccount, path: bytes, *, changes: bool) -> int:

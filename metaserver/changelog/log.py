@@ -7,8 +7,8 @@ Rules
    files cover the stored state, and the replay of the log creates the remaining records again, identically.
  - Every entry passes through `append`, which only notes what is needed. The checkpoint's thread encodes, compresses and writes
    many records at once.
- - Records are chained: each has the index of the previous record, and a digest of all changes so far. A reader sends the index
-   and the digest of its last record, and gets an error if its history differs.
+ - Records are chained: each has the index of the previous record, and a digest of all changes so far. A mirror sends the index
+   and the digest of its last record, and gets an error if its history differs. Other readers have cursors (places.py).
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from keelfs.base.events import Notifier, wait_at_most
-from keelfs.core.entry import Item, Result
+from keelfs.core.cluster.history import START, Position
+from keelfs.core.entry import Item, MirrorRecord, Result
 from keelfs.core.model import Inode, SessionRecord
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Damaged, Point
-from keelfs.metaserver.changelog.path_history import PathHistory
+from keelfs.metaserver.changelog.path_history import PathHistory, has_source_entries
 from keelfs.metaserver.changelog.segments import Segments, Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.store.errors import StoreError
@@ -41,6 +42,7 @@ _PIECE_RECORDS: Final = 1 << 13
 
 _INODE: Final = Result._fields.index("inode")
 _INO: Final = Inode._fields.index("ino")
+_PARENT: Final = Inode._fields.index("parent")
 _VERSION: Final = Inode._fields.index("version")
 
 #: The approximate memory of a record in addition to its payload.
@@ -54,8 +56,23 @@ class OtherHistory(MetaserverError):
     """The reader's last record differs from this changelog's record at the same index."""
 
 
+class Outcome(NamedTuple):
+    """What an entry did, as in a Record. `index` is 0 for a source's entry that a mirror has not applied."""
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    before: Position
+    position: Position
+    errnos: Sequence[int] = ()
+    numbers: Sequence[int] = ()
+    parents: Sequence[int] = ()
+    unchanged: Sequence[int] = ()
+    step_numbers: Sequence[int] = ()
+    unchanged_steps: Sequence[int] = ()
+    mirrored: Sequence[Outcome] = ()
+
+
 class MemoryRecord(NamedTuple):
-    """A record that is still in memory. `before` is the position of the previous record."""
+    """A record that is still in memory. `before` is the previous record."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     before: Point
@@ -63,11 +80,7 @@ class MemoryRecord(NamedTuple):
     now_ns: int
     payload: bytes
     digest: bytes
-    errnos: list[int]
-    numbers: list[int]
-    unchanged: list[int]
-    step_numbers: list[int]
-    unchanged_steps: list[int]
+    outcome: Outcome
     facts: list[changelog_pb2.HistoryFact]
     shows_damage: bool
 
@@ -116,17 +129,19 @@ class Changelog:
         self._pending: list[MemoryRecord] = []
         self._writing: list[MemoryRecord] = []
         self._last = block.START
+        self.position = START  # the state's position after the newest record
         self._restart: Point | None = None
         self._news = Notifier()
         self._hurried = Notifier()
         self._urgent = 0
         self.pending_bytes = 0
 
-    def open(self, state: Point, sessions: Iterable[SessionRecord]) -> None:
+    def open(self, state: Point, sessions: Iterable[SessionRecord], position: Position = START) -> None:
         """Find the records up to `state`, where the replay will begin. Raises OSError."""
         self._segments.open(state, self.history.load)
         self.history.begin(sessions)
         self._last = self._segments.last
+        self.position = position
 
     # --- for the state machine and the checkpoints ---
 
@@ -140,6 +155,7 @@ class Changelog:
         results: Sequence[Result],
         digest: bytes,
         versions_ahead: int = 0,
+        position: Position = START,
         *,
         shows_damage: bool = False,
     ) -> None:
@@ -147,58 +163,24 @@ class Changelog:
 
         - `digest` covers all changes up to this entry.
         - `versions_ahead` is the offset from the entry's index to its version (succession.py).
+        - `position` is the state's position after the entry.
         - `shows_damage` is set if the entry found or repaired damage (replica/damage.py).
-
-        Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by index, which halves the time.
         """
-        version = index + versions_ahead
-        errnos: list[int] = []
-        numbers: list[int] = []
-        unchanged: list[int] = []
-        step_inodes: list[Any] = []
-        for result in results:
-            inode: Any = result[_INODE]
-            if inode is None:
-                # A repeated request changed nothing. It got a stored result, which may even belong to a different operation.
-                if result.again:
-                    unchanged.append(len(numbers))
-                # An operation that returns no inode puts its number, such as a new session's ID, into `first`.
-                numbers.append(result.first)
-                if result.errno and not errnos:
-                    errnos = [other.errno for other in results]
-            else:
-                if inode[_VERSION] != version or result.again:
-                    unchanged.append(len(numbers))
-                elif result.parts:
-                    step_inodes += [part[_INODE] for part in result.parts]
-                numbers.append(inode[_INO])
-        self._pending.append(
-            MemoryRecord(
-                index,
-                self._last,
-                term,
-                now_ns,
-                payload,
-                digest,
-                errnos,
-                numbers,
-                unchanged,
-                step_inodes and [inode[_INO] for inode in step_inodes],
-                step_inodes and [position for position, inode in enumerate(step_inodes) if inode[_VERSION] != version],
-                self.history.learn(index, items, results),
-                shows_damage,
-            )
-        )
+        outcome = _outcome(index, index + versions_ahead, items, results, self.position, position)
+        facts = self.history.learn(index, items, results)
+        self._pending.append(MemoryRecord(index, self._last, term, now_ns, payload, digest, outcome, facts, shows_damage))
+        self.position = position
         self._last = Point(index, digest)
         self.pending_bytes += len(payload) + _RECORD_OVERHEAD
         self._news.notify_all()
 
-    def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
+    def restart(self, base: Point, sessions: Iterable[SessionRecord], position: Position = START) -> None:
         """Start again from `base`, because the state was replaced. The records before it are not available. `write` must not be
         running."""
         self._pending, self._writing = [], []
         self.pending_bytes = 0
         self._last = self._restart = base
+        self.position = position
         self.history.begin(sessions)
         self._news.notify_all()
 
@@ -317,7 +299,7 @@ class Changelog:
         self._hurried.notify_all()
         return self._urgent
 
-    def close(self) -> None:
+    def wake(self) -> None:
         """Wake all waiting readers."""
         self._news.notify_all()
 
@@ -350,29 +332,87 @@ class Changelog:
         return RecordBatch(before.digest, run[0].index, Point(run[-1].index, run[-1].digest), raw, False, len(raw))
 
 
+def _outcome(
+    index: int, version: int, items: Sequence[Item], results: Sequence[Result], before: Position, position: Position
+) -> Outcome:
+    """Note the results of an entry.
+
+    Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by index, which halves the time.
+    """
+    errnos: list[int] = []
+    numbers: list[int] = []
+    parents: list[int] = []
+    unchanged: list[int] = []
+    step_inodes: list[Any] = []
+    for result in results:
+        inode: Any = result[_INODE]
+        if inode is None:
+            # A repeated request changed nothing. It got a stored result, which may even belong to a different operation.
+            if result.again:
+                unchanged.append(len(numbers))
+            # An operation that returns no inode puts its number, such as a new session's ID, into `first`.
+            numbers.append(result.first)
+            parents.append(0)
+            if result.errno and not errnos:
+                errnos = [other.errno for other in results]
+        else:
+            if inode[_VERSION] != version or result.again or result.existed:
+                unchanged.append(len(numbers))
+            elif result.parts:
+                step_inodes += [part[_INODE] for part in result.parts]
+            numbers.append(inode[_INO])
+            parents.append(inode[_PARENT])
+    step_numbers = step_inodes and [inode[_INO] for inode in step_inodes]
+    unchanged_steps = step_inodes and [step for step, inode in enumerate(step_inodes) if inode[_VERSION] != version]
+    mirrored = _mirrored(items, results, before) if has_source_entries(items) else ()
+    return Outcome(index, before, position, errnos, numbers, parents, unchanged, step_numbers, unchanged_steps, mirrored)
+
+
+def _mirrored(items: Sequence[Item], results: Sequence[Result], before: Position) -> list[Outcome]:
+    outcomes = []
+    for item, result in zip(items, results, strict=True):
+        if isinstance(item.op, MirrorRecord) and result.count:
+            entry, position = item.op.entry, Position._make(result.position)
+            outcomes.append(_outcome(entry.index, result.first, entry.items, result.parts, before, position))
+            before = position
+        else:
+            outcomes.append(Outcome(0, before, before))
+    return outcomes
+
+
 def _encode(run: Sequence[MemoryRecord]) -> bytes:
     """Serialize records as a Records. Setting fields one by one takes half the time of a constructor."""
     records = changelog_pb2.Records()
     add = records.records.add
     for fresh in run:
         record = add()
-        record.index = fresh.index
         record.previous = fresh.before.index
         record.term = fresh.term
         record.now_ns = fresh.now_ns
         record.payload = fresh.payload
         record.digest = fresh.digest
-        record.numbers.extend(fresh.numbers)
-        if fresh.errnos:
-            record.errnos.extend(fresh.errnos)
-        if fresh.unchanged:
-            record.unchanged.extend(fresh.unchanged)
-        if fresh.step_numbers:
-            record.step_numbers.extend(fresh.step_numbers)
-            record.unchanged_steps.extend(fresh.unchanged_steps)
+        _put_outcome(record, fresh.outcome)
         if fresh.shows_damage:
             record.shows_damage = True
     return records.SerializeToString()
+
+
+def _put_outcome(record: changelog_pb2.Record, outcome: Outcome) -> None:
+    record.index = outcome.index
+    record.count, record.epoch = outcome.position
+    record.count_before, record.epoch_before = outcome.before
+    record.numbers.extend(outcome.numbers)
+    if any(outcome.parents):
+        record.parents.extend(outcome.parents)
+    if outcome.errnos:
+        record.errnos.extend(outcome.errnos)
+    if outcome.unchanged:
+        record.unchanged.extend(outcome.unchanged)
+    if outcome.step_numbers:
+        record.step_numbers.extend(outcome.step_numbers)
+        record.unchanged_steps.extend(outcome.unchanged_steps)
+    for mirrored in outcome.mirrored:
+        _put_outcome(record.mirrored.add(), mirrored)
 
 
 def _runs(records: Sequence[MemoryRecord], size_max: int) -> Iterator[Sequence[MemoryRecord]]:

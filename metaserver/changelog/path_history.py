@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.bounded import BoundedMap
@@ -27,11 +27,15 @@ from keelfs.protos import changelog_pb2
 
 FACTS_MAX: Final = 200_000
 
-_TRACKED_OPS: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS) | {ops.Run}
+_MOVING_OPS: Final = types_that(Does.MOVE_DIRECTORY) | {ops.Run, ops.Sweep}
+_TRACKED_OPS: Final = _MOVING_OPS | types_that(Does.CHANGE_SESSIONS) | {ops.MirrorRecord}
 
 
 class Moment(NamedTuple):
-    """The place of a change in the log: its entry, its item there, and its step if the item is a run."""
+    """The place of a change in the log: its entry, its item there, and its step if the item is a run.
+
+    At a mirror, `item` counts the items of all the source's entries that the mirror's entry has applied.
+    """
 
     entry: int
     item: int = 0
@@ -63,6 +67,7 @@ class PathHistory:
         self._order: deque[int] = deque()
         self._open: dict[int, SessionInfo] = {}
         self._closed: BoundedMap[int, SessionInfo] = BoundedMap(FACTS_MAX)
+        self.forgotten = 0  # paths may be wrong for the entries up to this index, because their facts were dropped
 
     def begin(self, sessions: Iterable[SessionRecord]) -> None:
         """Load the sessions that are open in the state."""
@@ -86,12 +91,24 @@ class PathHistory:
 
     def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
         facts: list[changelog_pb2.HistoryFact] = []
-        for position, (item, result) in enumerate(zip(items, results, strict=True)):
+        for position, (item, result) in enumerate(_applied(items, results)):
             if type(item.op) in _TRACKED_OPS and not result.errno and not result.again:
                 facts += self._learn(Moment(index, position), item.op, result)
         for fact in facts:
             self._add(fact)
         return facts
+
+    def learn_early(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> None:
+        """Record the moves of an entry that is only partly applied, because the state shows them already."""
+        for position, (item, result) in enumerate(zip(items, results, strict=False)):
+            if type(item.op) in _MOVING_OPS and not result.errno and not result.again:
+                for fact in self._learn(Moment(index, position), item.op, result):
+                    self._add(fact)
+
+    def is_moved_at(self, directory: int, when: Moment) -> bool:
+        """Whether the change at `when` has moved or removed the directory."""
+        former = self.former_name(directory, when)
+        return former is not None and former.until == when
 
     def former_name(self, directory: int, when: Moment) -> FormerName | None:
         """Return where the directory was just before the change at `when`, or None if it has not moved since."""
@@ -137,6 +154,8 @@ class PathHistory:
                 ]
             case ops.RmDir() | ops.RemoveTree() | ops.Expire() if result.inode is not None and result.inode.is_dir:
                 return [_move_fact(when, result.inode.ino, op.parent, op.name)]
+            case ops.Sweep():
+                return [_move_fact(when, *directory) for directory in result.directories]
             case ops.Rename():
                 sides = ((result.inode, op.parent, op.name), (result.other, op.parent2, op.name2))
                 return [
@@ -151,14 +170,31 @@ class PathHistory:
             self._closed.put(fact.session, SessionInfo(fact.volume_id, fact.client, fact.identity))
             return
         until = Moment(fact.index, fact.item, fact.step)
+        if until <= self.moved(fact.directory):
+            return  # known from `learn_early`
         self._moves.setdefault(fact.directory, []).append(FormerName(until, fact.parent, fact.name))
         self._order.append(fact.directory)
         if len(self._order) > FACTS_MAX:
             oldest = self._order.popleft()
             moves = self._moves[oldest]
-            del moves[0]
+            self.forgotten = max(self.forgotten, moves.pop(0).until.entry)
             if not moves:
                 del self._moves[oldest]
+
+
+def has_source_entries(items: Sequence[Item]) -> bool:
+    """Whether these are the items of a mirror's entry that wraps entries of its source."""
+    return bool(items) and type(items[0].op) is ops.MirrorRecord
+
+
+def _applied(items: Sequence[Item], results: Sequence[Result]) -> Iterator[tuple[Item, Result]]:
+    """Yield the items of an entry with their results or, at a mirror, those of the source's entries that it has applied."""
+    if not has_source_entries(items):
+        yield from zip(items, results, strict=True)
+        return
+    for item, result in zip(items, results, strict=True):
+        if isinstance(item.op, ops.MirrorRecord) and result.count:
+            yield from _applied(item.op.entry.items, result.parts)
 
 
 def _has_directory(result: Result) -> bool:

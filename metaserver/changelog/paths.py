@@ -17,6 +17,7 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
+from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.path_history import NEVER, Moment, PathHistory
 
@@ -41,6 +42,7 @@ class _Name(NamedTuple):
     moved: Moment  # the directory's last move when this was cached; a later move invalidates it
 
 
+_ROOT: Final = _Name(0, b"", NEVER)
 NOWHERE: Final = Trail(b"", ())
 
 
@@ -112,10 +114,20 @@ class PastPaths:
             return None
         parent = next(iter(ancestors.parents_of(self._txn, inode)), 0)
         if not parent:
-            return _Name(0, b"", NEVER) if inode.is_dir and inode.nlink else None
+            if not self._is_root(inode):
+                return None
+            self._names.put(ino, _ROOT)
+            return _ROOT
         name = await self._search(parent, ino, everything=inode.is_dir)
         place = history.former_name(ino, when)  # it may have moved during the search
         return _Name(parent, name, NEVER) if place is None else _Name(place.parent, place.name, place.until)
+
+    def _is_root(self, inode: Inode) -> bool:
+        """Whether an inode without a parent is the root of its volume, and not that of a removed tree."""
+        try:
+            return inode.is_dir and reads.volume(self._txn, inode.volume).root == inode.ino
+        except FsError:
+            return False
 
     async def _search(self, parent: int, ino: int, *, everything: bool) -> bytes:
         """Search a directory for the name of an inode; empty if it is not found."""

@@ -23,11 +23,12 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import mirror, succession
+from keelfs.core.cluster import history, mirror, succession
 from keelfs.core.entry import Fence, Item, MirrorRecord, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.block import Damaged, inflate
+from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
@@ -36,6 +37,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreFull
+from keelfs.protocol.cursors import Cursor
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.raft.errors import ReplicationError
 
@@ -70,7 +72,8 @@ class SourceReport(NamedTuple):
     """The source's latest status, received at the monotonic time `at_s`.
 
     `trouble` is the reason why no records arrive, or empty. `needs_copy` means that the source no longer has the next records,
-    so this mirror needs a new copy of its state.
+    so this mirror needs a new copy of its state. `source_count` is the count of the source's position, as it was learned at the
+    time `counted_s`.
     """
 
     index: int = 0  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -78,6 +81,8 @@ class SourceReport(NamedTuple):
     at_s: float = 0.0
     trouble: str = "the source has not been reached yet"
     needs_copy: bool = False
+    source_count: int = 0
+    counted_s: float = -math.inf
 
 
 class Follower:
@@ -188,7 +193,8 @@ class Follower:
         """Follow one node until another is preferred or the certificates change. Raises the exceptions that `run` handles."""
         initial_certificates = certificates(self._tls)
         async with connected(address, self._tls) as channel:
-            request = changelog_pb2.FollowRequest(after=position.index, digest=position.digest)
+            request = changelog_pb2.FollowRequest(after=position.index, digest=position.digest, is_mirror=True)
+            request.cursor = Cursors(self._txn, Cursor()).text(Cursor(history.position(self._txn)))
             until_s = self._clock() + FALLBACK_S if position.through else math.inf
             if address in position.through.split(","):
                 request.source_cluster = position.cluster
@@ -200,7 +206,12 @@ class Follower:
                     batch = await stream.read()
                 if not isinstance(batch, changelog_pb2.Batch):
                     raise ConnectionError("it has ended the stream")
-                self.source_report = SourceReport(batch.index_applied, batch.now_ns, self._clock(), batch.trouble)
+                count, counted_s = self.source_report.source_count, self.source_report.counted_s
+                if batch.HasField("source_count"):
+                    count, counted_s = batch.source_count, self._clock()
+                self.source_report = SourceReport(
+                    batch.index_applied, batch.now_ns, self._clock(), batch.trouble, source_count=count, counted_s=counted_s
+                )
                 self.has_other_history = False
                 if not batch.trouble:
                     self._followed_s = self.source_report.at_s

@@ -99,7 +99,7 @@ async def _propose(resources: ServerResources, ops: list[Any], advice: str = REB
 
 async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]:
     """Yield the records after the index `after`, waiting for new ones indefinitely."""
-    stream = stub.Follow(changelog_pb2.FollowRequest(after=after))
+    stream = stub.Follow(changelog_pb2.FollowRequest(after=after, is_mirror=True))
     try:
         async for batch in stream:
             if batch.last:

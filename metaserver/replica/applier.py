@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from keelfs.base.log import get_logger
 from keelfs.core import codec, keys, machine, reads, volumes
-from keelfs.core.cluster import formats, succession
+from keelfs.core.cluster import formats, history, succession
 from keelfs.core.entry import Entry, Item, Result, Run
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -178,6 +178,8 @@ class Applier:
             )
             if not is_complete:
                 self._unfinished = work
+                if changelog is not None:
+                    changelog.history.learn_early(index, entry.items, work.results)
                 if self.observers is not None:
                     self.observers.on_costly(entry.items, work.costs)
                 return UNFINISHED
@@ -196,7 +198,10 @@ class Applier:
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:
             now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
-            changelog.append(index, term, now_ns, payload, entry.items, results, store.digest, ahead, shows_damage=shows_damage)
+            position = history.position(store)
+            changelog.append(
+                index, term, now_ns, payload, entry.items, results, store.digest, ahead, position, shows_damage=shows_damage
+            )
         if self.observers is not None:
             if shows_damage:
                 self.observers.on_damage(index)
@@ -289,7 +294,7 @@ class Applier:
                     raise _os_error(error) from error
                 raise
             if self._changelog is not None:
-                self._changelog.restart(Point(index, digest), reads.sessions(self._store))
+                self._changelog.restart(Point(index, digest), reads.sessions(self._store), history.position(self._store))
             if self.observers is not None:
                 self.observers.on_replaced()
         self._marks.fail_unmarked(index)

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.base.tasks import BackgroundTasks
@@ -18,7 +19,8 @@ from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: Limits on the calls running at this node: per identity, and per user of a certificate or token.
+#: Limits on the calls running at this node: per identity, and per user of a certificate or token. Watches never end, so
+#: they are counted separately.
 NAME_CALLS_MAX: Final = 64
 USER_CALLS_MAX: Final = 8
 REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
@@ -31,6 +33,7 @@ class _RunningCall(NamedTuple):
     permit: Permit
     request_ids: asyncio.Queue[int]  # the id of the request for the next reply
     task: asyncio.Task[None]
+    is_watch: bool
 
 
 class AdminCalls:
@@ -61,16 +64,19 @@ class AdminCalls:
             raise FsError(errno.EINVAL, f"the call is unknown or too large; a session may call {', '.join(self.methods)}")
         if stream in self._calls:
             raise FsError(errno.EBUSY, "the session's last call has not ended")
-        same_user = self._count(stream.budget, permit.grant.users)
-        if same_user >= USER_CALLS_MAX or not stream.budget.has_capacity(self._count, NAME_CALLS_MAX):
-            raise FsError(errno.EAGAIN, "too many commands are running; end a `keelfs watch`, or try again later")
+        is_watch = message.method == "Changelog.Watch"
+        count = partial(self._count, is_watch=is_watch)
+        if count(stream.budget, permit.grant.users) >= USER_CALLS_MAX or not stream.budget.has_capacity(count, NAME_CALLS_MAX):
+            if is_watch:  # not EAGAIN, on which the command would wait in silence
+                raise FsError(errno.EUSERS, "you have too many watches; end a `keelfs watch`")
+            raise FsError(errno.EAGAIN, "too many commands are running; try again later")
         queue = asyncio.Queue[int](1)
         task = self._tasks.start(self._run(stream, queue, self.methods[message.method](permit, message.request)))
-        self._calls[stream] = _RunningCall(permit, queue, task)
+        self._calls[stream] = _RunningCall(permit, queue, task, is_watch)
 
-    def _count(self, budget: StreamBudget, users: tuple[int, ...] | None = None) -> int:
-        """Count the running calls in a budget, or only those of `users` if they are given."""
-        calls = self._calls.items()
+    def _count(self, budget: StreamBudget, users: tuple[int, ...] | None = None, *, is_watch: bool) -> int:
+        """Count the running watches or other calls in a budget, or only those of `users` if they are given."""
+        calls = [(stream, call) for stream, call in self._calls.items() if call.is_watch == is_watch]
         return sum(budget in stream.budget.levels and users in (None, call.permit.grant.users) for stream, call in calls)
 
     async def _run(self, stream: Stream, request_ids: asyncio.Queue[int], replies: EncodedReplies) -> None:

@@ -183,9 +183,9 @@ def read_node() -> dict[str, Any]:
     with running(NODE) as server:
         contents = _read_volumes(server, "/project/.snapshots/first")
         with closing(
-            changes.Changes(server.admin, volume="plain", path=b"project", after=changes.Position(0), done=True, once=True)
+            changes.Changes(server.admin, volume="plain", path=b"project", after=changes.BEGINNING, done=True, once=True)
         ) as log:
-            contents["changelog"] = [f"{change.position.index} {change.time_ns} {change.path!r}" for change in log]
+            contents["changelog"] = [f"{change.index} {change.time_ns} {change.path!r}" for change in log]
         return contents
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
 from keelfs.rpc.admin_client import AdminClient
-from keelfs.rpc.changes import Change, Changes, Position
+from keelfs.rpc.changes import Change
 
 #: Operations that change no user's files: sessions, mirrors, and the cleanup of earlier removals.
 _IGNORED_OPS: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})
@@ -32,9 +33,11 @@ def trimmed_through(client: AdminClient, status: changelog_pb2.MirrorStatusReply
 def find(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> Iterator[Change]:
     """Yield the lost changes in order, and close the client at the end. Raises ClientError."""
     begin = max(status.replaced_at, trimmed_through(client, status))
-    with Changes(client, after=Position(begin), done=True, once=True) as changes:
-        for change in changes:
+    with closing(client):
+        until = client.changelog_stat().last
+        request = changelog_pb2.WatchRequest(after=begin, until=until, effective_only=True, once=True)
+        for change in (change for batch in client.watch(request) for change in batch.changes):
             if change.op == "fence":
                 return
             if change.op not in _IGNORED_OPS:
-                yield change
+                yield Change.of(change)

@@ -24,15 +24,19 @@ from keelfs.cli.commands.shared_options import AdminOption, CrossOption
 from keelfs.config.target import names_volume, server_admin_addresses
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
-from keelfs.rpc.changes import Change, Changes, Position, target_url
+from keelfs.rpc.changes import BEGINNING, Change, Changes, Refusal, WatchRefused, target_url
 from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
+_GAPS = {
+    Refusal.TRIMMED: "no node that answers has the earlier changes any more",
+    Refusal.MOVED: "it begins where the volume moved to its present Raft group",
+}
 
 
 def format_change(change: Change) -> str:
     """Format a change as a line of text. Names with control characters are escaped, to protect the terminal."""
-    parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], f"{change.position!s:>10}", f"{change.op:<13}"]
+    parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], change.cursor, f"{change.op:<13}"]
     parts.append(" -> ".join(_path_text(change.volume, path) for path in (change.path, change.new_path) if path is not None))
     if change.path is None and change.ino:
         parts.append(f"{change.volume}:inode {change.ino}")
@@ -51,6 +55,8 @@ def format_change(change: Change) -> str:
         parts.append(f"refused: {errno.errorcode.get(change.errno, change.errno)}")
     elif change.unchanged:
         parts.append("no change")
+    elif change.rescan:
+        parts.append("its contents are not listed")
     return "  ".join(part for part in parts if part)
 
 
@@ -68,7 +74,7 @@ def _path_text(volume: str, path: bytes) -> str:
 
 def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     if as_json:
-        emit_json(fields_of(reply))
+        emit_json({name: value for name, value in fields_of(reply).items() if name != "up_to_date"})
         return
     retention = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
     emit_fields(
@@ -108,7 +114,7 @@ def watch(
             "Default: the configured server.",
         ),
     ] = "",
-    after: Annotated[str, typer.Option(metavar="POSITION", help="Start after this position.")] = "",
+    after: Annotated[str, typer.Option(metavar="CURSOR", help="Start after this cursor, or with 0 at the beginning.")] = "",
     history: Annotated[bool, typer.Option("--history", help="Show the recorded changes, oldest first, and exit.")] = False,
     everything: Annotated[
         bool, typer.Option("--all", help="Also show refused and ineffective operations, and internal ones.")
@@ -122,16 +128,13 @@ def watch(
     if only_range and (after or history or everything):
         raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
     if cross and (after or only_range or not names_volume(target)):
-        message = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
+        message = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own cursors"
         raise ClientError(message, exit_code=ExitCode.USAGE)
-    begin = Position.parse(after) if after else None
-    if only_range or (history and begin is None):
+    if only_range:
         with contextlib.closing(_client(target, admin_at)) as client:
-            log_range = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
-        if only_range:
-            _show_range(log_range, as_json)
-            return
-        begin = Position(log_range.first - 1)
+            _show_range(client.changelog_stat(target_url(target).volume if names_volume(target) else ""), as_json)
+        return
+    begin = after or (BEGINNING if history else None)
     volume, path = "", b""
     if names_volume(target):
         url = target_url(target)
@@ -149,25 +152,33 @@ def watch(
 
         def watch_tree(name: str, top: bytes, relative_path: str) -> Iterator[Change]:
             client = calls_for(os.path.join(target, relative_path) if isinstance(reader, MountCalls) else target, admin_at)
-            first = Position(client.changelog_stat(name).first - 1) if history else None
-            with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as tree_changes:
-                yield from tree_changes
-                _report_gap(tree_changes, name)
+            with Changes(client, volume=name, path=top, after=begin, done=not everything, once=history) as tree_changes:
+                yield from _recorded(tree_changes, name, from_oldest=True) if history else tree_changes
 
         # With `cross`, threads read the sources. They must not use `changes`, which could not be closed during their read.
         sources = (
             [watch_tree(volume, path, ""), *(watch_tree(attachment.volume, b"", attachment.path) for attachment in attached)]
             if cross
-            else [changes]
+            else [_recorded(changes, volume, from_oldest=not after) if history else changes]
         )
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else format_change(change), flush=not history)
-        _report_gap(changes, volume)
 
 
-def _report_gap(changes: Changes, volume: str) -> None:
-    if changes.has_gap:
-        say(f"this history of {volume} omits the time when this cluster was a mirror; ask the other site for those changes")
+def _recorded(changes: Changes, volume: str, *, from_oldest: bool) -> Iterator[Change]:
+    """Yield the recorded changes, and say if they are not all. With `from_oldest`, go on after those that no node has."""
+    history = f"this history of {volume}" if volume else "this history"
+    while True:
+        try:
+            yield from changes
+            break
+        except WatchRefused as refusal:
+            if not (from_oldest and refusal.reason in _GAPS and refusal.cursor not in ("", changes.cursor)):
+                raise
+            say(f"{history} is incomplete: {_GAPS[refusal.reason]}")
+            changes.skip_to(refusal.cursor)
+    if not changes.is_up_to_date:
+        say(f"{history} may lack the newest changes: this site is not up to date; ask the one that owns the data")
 
 
 def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:

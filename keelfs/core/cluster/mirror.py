@@ -38,7 +38,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
-from keelfs.core.cluster import backups, chosen, forks, moves, positions, succession
+from keelfs.core.cluster import backups, chosen, forks, history, moves, positions, succession
 from keelfs.core.cluster.chosen import Coverage
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
@@ -248,9 +248,10 @@ def follow(
 ) -> Iterator[Result | None]:
     """Apply the source's next records lazily, and yield one result for each. The caller must exhaust the iterator.
 
-    A result has `count` 1 and the items' results in `parts` if the record was applied, and `count` 0 if it was a duplicate. The
-    errors are EINVAL if the record is not the next one or this is not a mirror, EIO if the mirror is halted, and EROFS at the
-    fence. The iterator also yields None where the caller can pause, as machine.steps does.
+    If the record was applied, its result has `count` 1, the items' results in `parts`, the entry's version in `first`, and a
+    `position`. A duplicate has `count` 0. The errors are EINVAL if the record is not the next one or this is not a mirror, EIO
+    if the mirror is halted, and EROFS at the fence. The iterator also yields None where the caller can pause, as machine.steps
+    does.
 
     `apply` receives the source's fence, if any. The fence and the MIRROR key are read only once per call, and MIRROR is written
     only once. This matters because a record often holds a single change, and must cost no more here than at the source.
@@ -285,7 +286,8 @@ def follow(
                 halted = f"the changes of source index {index} differ from those at the source"
             if kind in _OWNERSHIP_OPS:
                 fence = succession.fence(buffer)
-            yield Result(count=1, parts=tuple(mirrored))
+            version = index + succession.versions_ahead(buffer)
+            yield Result(first=version, count=1, parts=tuple(mirrored), position=history.position(buffer))
     buffer.commit()
     if index != mirror.index:
         txn.put(keys.MIRROR, encode(mirror._replace(index=index, digest=digest, now_ns=now_ns, halted=halted)))

@@ -57,7 +57,11 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
 
 def _result(remover: tree_removal.TreeRemoval) -> Result:
     return Result(
-        first=remover.slices, count=remover.removed, survivors=tuple(remover.survivors.values()), deleted=tuple(remover.deleted)
+        first=remover.slices,
+        count=remover.removed,
+        survivors=tuple(remover.survivors.values()),
+        deleted=tuple(remover.deleted),
+        directories=tuple(remover.directories),
     )
 
 

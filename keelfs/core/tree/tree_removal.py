@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.inode.usage import cost_of
 from keelfs.core.model import Inode
 from keelfs.core.space.budgets import Stage
@@ -129,6 +130,7 @@ class TreeRemoval:
         self.slices = 0  # slices put into the delete queue
         self.survivors: dict[int, tuple[Inode, int]] = {}  # files that have other names or are open
         self.deleted: list[int] = []
+        self.directories: list[tuple[int, int, bytes]] = []  # as in Result
         # Check once whether any lock exists, instead of once for each of thousands of files.
         self._may_have_locks = next(iter(txn.scan(keys.LOCKS)), None) is not None
 
@@ -151,6 +153,7 @@ class TreeRemoval:
             if subdir is not None and len(levels) < _LEVELS_MAX:
                 levels.append(subdir)
             elif subdir is not None:
+                self._note_name(level, subdir)
                 self._split_off(level, subdir)
             elif self.left <= 0:
                 break
@@ -162,10 +165,16 @@ class TreeRemoval:
                 self._settle(level)
                 return None
             else:
+                self._note_name(levels[-2], level)
                 self._remove_directory(levels[-2], levels.pop())
         for level in levels:
             self._settle(level)
         return [(level.inode.ino, level.after) for level in levels if level.after]
+
+    def _note_name(self, parent: _Level, level: _Level) -> None:
+        """Note the name that a directory loses, for the changelog. The names of the trash's own entries do not matter there."""
+        if not level.inode.flags & (TRASH | TRASHED):
+            self.directories.append((level.inode.ino, parent.inode.ino, level.name))
 
     def remove_inode(self, inode: Inode) -> None:
         """Delete an inode that has no entry. Of a large file, only the next batch of chunks is deleted."""

@@ -271,7 +271,7 @@ def test_a_watch_starts_immediately_and_can_resume_from_a_position(volume: keelf
         ("mkdir", "/d/new", None),
         ("rename", "/d/new", "/d/newer"),
     ]
-    with volume.watch("d", after=first.position) as changes:
+    with volume.watch("d", after=first.cursor) as changes:
         assert next(changes) == second
 
 

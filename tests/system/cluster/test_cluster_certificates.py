@@ -155,7 +155,7 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
         with (
             SteadyWriter(whole / "work") as writer,
             exchanging(part / "data", whole / "ann" / "data"),
-            changes.watch(f"{cluster.url}/ann/marks", after=changes.Position(0)) as watched,
+            changes.watch(f"{cluster.url}/ann/marks", after=changes.BEGINNING) as watched,
         ):
             (part / "marks" / "before").mkdir()
             assert any((change.path or b"").endswith(b"before") for change in watched)

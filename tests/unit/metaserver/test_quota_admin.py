@@ -19,7 +19,7 @@ from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, meta_pb2, text_names
 from keelfs.rpc.admin_client import AdminClient
-from keelfs.rpc.changes import Changes, Position
+from keelfs.rpc.changes import BEGINNING, Changes
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.unit.metaserver.admin_calls import refused
@@ -76,7 +76,7 @@ async def test_a_quota_path_that_is_not_utf8_is_preserved(tmp_path):
 
         def watched_paths():
             with Changes(
-                AdminClient(harness.admin, insecure=True), volume="vol", path=b"/\xff", after=Position(0), once=True
+                AdminClient(harness.admin, insecure=True), volume="vol", path=b"/\xff", after=BEGINNING, once=True
             ) as changes:
                 return [change.path for change in changes]
 

@@ -81,7 +81,7 @@ async def test_the_call_of_a_visitor_requires_both_a_login_and_an_authorized_das
 @pytest.mark.parametrize("end", ["visitor", "ops", "time"])
 async def test_the_stream_of_a_visitor_closes_when_a_grant_is_revoked_or_the_login_expires(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
-    monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
+    monkeypatch.setattr("keelfs.metaserver.admin.freshness.HEARTBEAT_S", 0.01)
     await site.grant("visitor", Role.ADMIN)
     async with visiting(site, "visitor") as call:
         stream = call.start("Changelog.Watch", from_now=True)

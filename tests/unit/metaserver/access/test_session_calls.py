@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from keelfs.metaserver.admin import changelog_service
+from keelfs.metaserver.admin import changelog_service, freshness
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site
@@ -22,5 +22,5 @@ async def test_one_token_cannot_use_all_changelog_reader_slots(site: Site, monke
         return (await peer.read(admin_call=pb.AdminCall())).errno
 
     monkeypatch.setattr(changelog_service, "READERS_MAX", changelog_service.READERS_RESERVED + 4)
-    monkeypatch.setattr(changelog_service, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(freshness, "HEARTBEAT_S", 0.01)
     assert [await watch(path) for path in "aaaab"] == [0, 0, 0, errno.EAGAIN, 0]

@@ -153,7 +153,7 @@ async def test_the_changelog_hides_session_ids_from_a_token_of_the_same_identity
 async def test_a_changelog_watch_ends_when_its_token_expires_or_is_revoked(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 600)
-    monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
+    monkeypatch.setattr("keelfs.metaserver.admin.freshness.HEARTBEAT_S", 0.01)
     port = set_limits(site, opening_s=600)
     async with bearer(site, text := token(site)) as call, admin_connection(site.admin) as admin:
         watch = call.start("Changelog.Watch", **OWN)

@@ -1,0 +1,136 @@
+"""What a reader of the changelog watches: everything, a volume, or a directory or file in it.
+
+A request names it by a path, and a cursor by its numbers. The numbers win, so a reader follows its directory across renames,
+even if another directory has taken the old name. Anybody can forge a cursor, so a tenant is confined by its grant alone.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from keelfs.core import footprint, reads
+from keelfs.core.access.grant import components
+from keelfs.core.cluster import moves
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode, Volume
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.tenant import GrantScope, Tenant
+from keelfs.metaserver.errors import AdminError
+from keelfs.protocol import cursors, wire
+from keelfs.protocol.cursors import Cursor, Refusal
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """`name` and `path` are from the request. `volume` and `directory` are numbers, or 0 for everything."""
+
+    txn: ReadTxn
+    name: str = ""
+    path: bytes = b""
+    volume: int = 0
+    directory: int = 0
+    tenant: Tenant | None = None
+    scope: GrantScope | None = None
+
+    @property
+    def below(self) -> int:
+        """The inode at or below which a change must be, or 0."""
+        return self.directory or (self.scope.subtree.top if self.scope is not None else 0)
+
+    @property
+    def move(self) -> moves.Move:
+        return moves.find(self.txn, self.volume) if self.volume else moves.NEVER_MOVED
+
+    def as_cursor(self) -> Cursor:
+        request = _checksum(self.name, self.path) if self.volume else 0
+        return Cursor(volume=self.volume, directory=self.directory, request=request, moves=self.move.moves)
+
+    def absence(self) -> str:
+        """Say that the watched volume or directory is gone, or return "" if it is not. Raises Denied, FsError."""
+        if not self.volume:
+            return ""
+        try:
+            if reads.volume(self.txn, self.volume).destroyed:
+                return "the watched volume is being destroyed"
+        except FsError:
+            return "" if self.move.is_away else "the watched volume was destroyed"
+        if not self.below:
+            return ""
+        inode = footprint.find(self.txn, self.below)
+        if inode is None or self._is_removed(inode) or not self._is_granted(inode):
+            return "the watched path was removed" + (", or is no longer within your grant" if self.tenant else "")
+        return ""
+
+    def _is_removed(self, inode: Inode) -> bool:
+        if inode.volume != self.volume or not inode.nlink:
+            return True
+        if components(self.path)[:1] == [trash.NAME]:
+            return False
+        return reads.is_removed(self.txn, inode._replace(parent=inode.ino) if inode.is_dir else inode)
+
+    def _is_granted(self, inode: Inode) -> bool:
+        if self.tenant is None or self.scope is None:
+            return True
+        scope = self.tenant.scope_of(self.name, self.path)
+        return scope.subtree.top == self.scope.subtree.top and scope.subtree.contains(inode) and _may_watch(scope, inode)
+
+
+def find(
+    txn: ReadTxn, name: str, path: bytes, cursor: Cursor, tenant: Tenant | None, find_volume: Callable[[str], Volume]
+) -> Watched:
+    """Find what a request watches. Raises AdminError, Denied, FsError."""
+    if len(path) > wire.PATH_BYTES_MAX:
+        raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
+    if cursor.volume and name and cursor.request == _checksum(name, path):
+        return _by_cursor(Watched(txn, name, path, cursor.volume, cursor.directory, tenant))
+    watched = _by_path(txn, name, path, tenant, find_volume)
+    # The cursor of a wider watch is fine, because the reader has then seen everything up to it.
+    if cursor.volume not in (0, watched.volume) or cursor.directory not in (0, watched.directory):
+        advice = "name the same volume and path as then, even if the directory was renamed since"
+        raise AdminError(errno.EINVAL, Refusal.BAD_CURSOR, f"the cursor is from a watch of something else; {advice}")
+    return watched
+
+
+def _by_path(txn: ReadTxn, name: str, path: bytes, tenant: Tenant | None, find_volume: Callable[[str], Volume]) -> Watched:
+    scope = None
+    if tenant is not None:
+        inode, scope = tenant.find(name, path)
+        _require_watchable(scope, inode)
+    elif name:
+        root = find_volume(name).root
+        inode = reads.at_path(txn, root, path.strip(b"/")) if components(path) else reads.getattr(txn, root)
+    elif path:
+        raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
+    else:
+        return Watched(txn)
+    return Watched(txn, name, path, inode.volume, inode.ino if components(path) else 0, tenant, scope)
+
+
+def _by_cursor(watched: Watched) -> Watched:
+    if watched.tenant is None:
+        return watched
+    txn, scope = watched.txn, watched.tenant.scope_of(watched.name, watched.path)
+    confined = Watched(txn, watched.name, watched.path, watched.volume, watched.directory, watched.tenant, scope)
+    if scope.subtree.volume != watched.volume:
+        raise AdminError(errno.ENOENT, Refusal.REMOVED, "the watched volume was destroyed; start a new watch")
+    inode = footprint.find(txn, confined.below)
+    if inode is not None and scope.subtree.contains(inode):
+        _require_watchable(scope, inode)
+    return confined
+
+
+def _may_watch(scope: GrantScope, inode: Inode) -> bool:
+    return not scope.limits_users or (inode.is_dir and scope.subtree.owns(inode))
+
+
+def _require_watchable(scope: GrantScope, inode: Inode) -> None:
+    if not _may_watch(scope, inode):
+        raise Denied("users may watch only their own directories, because the changelog ignores permissions; name one of yours")
+
+
+def _checksum(name: str, path: bytes) -> int:
+    return cursors.checksum(b"/".join([name.encode(), *components(path)]))
