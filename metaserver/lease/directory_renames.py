@@ -57,6 +57,7 @@ class _Loss:
     directories: set[int]
     client: str
     until_s: float
+    blockers: set[int]  # the other sessions that had unsettled claims then, and still have them
     reported: set[int] = field(default_factory=set)  # the directories whose rename has failed once
 
 
@@ -123,12 +124,17 @@ class DirectoryRenames:
         # A lease in the trash allows only removals, and the rename that restores its directory needs none of them.
         leased = [ino for ino in table.directories_of(session.id) if (lease := table.get(ino)) and not lease.in_trash]
         if directories := {*leased, *table.claims.of_session(session.id)}:
-            self._losses.append(_Loss(session.id, session.volume, directories, session.client, self._clock() + LOSS_KEPT_S))
+            until_s = self._clock() + LOSS_KEPT_S
+            blockers = set(table.claims.sessions_in(session.volume)) - {session.id}
+            self._losses.append(_Loss(session.id, session.volume, directories, session.client, until_s, blockers))
 
     def forget_old_losses(self) -> None:
         now_s = self._clock()
         for loss in self._losses:
-            if self._table.claims.any_in(loss.volume):  # the publisher may be waiting for another lost mount
+            # The publisher may be waiting for another lost mount. Later ones do not count, or losses would never be forgotten
+            # while nodes keep dying.
+            if loss.blockers:
+                loss.blockers.intersection_update(self._table.claims.sessions_in(loss.volume))
                 loss.until_s = now_s + LOSS_KEPT_S
         self._losses = [loss for loss in self._remaining() if now_s < loss.until_s]
 

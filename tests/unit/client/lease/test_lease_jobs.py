@@ -8,6 +8,7 @@ import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -216,3 +217,15 @@ async def test_the_rename_of_a_directory_does_not_wait_for_leaseholders_elsewher
     async with both.away():
         await both.two.rename("ckpt/tmp", "ckpt/step")
         assert leases(both)
+
+
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_only_mounts_that_were_lost_earlier_prolong_a_loss(is_earlier: bool) -> None:
+    claimants, now_s = [2] * is_earlier, 0.0
+    claims = Mock(of_session=lambda session: [7], sessions_in=lambda volume: claimants, any_in=lambda volume: True)
+    table = Mock(claims=claims, directories_of=lambda session: [], is_up_to_date=lambda session: False)
+    renames = directory_renames.DirectoryRenames(Mock(), table, lambda: now_s)
+    renames.drop_session(Mock(id=1, volume=1))
+    claimants, now_s = [2], 2 * directory_renames.LOSS_KEPT_S
+    renames.forget_old_losses()
+    assert bool(renames._losses) == is_earlier
