@@ -289,11 +289,8 @@ class Attach(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     DELEGATION_FIELD_NUMBER: _builtins.int
-    LOGGED_SEQS_FIELD_NUMBER: _builtins.int
-    SEEN_FILES_FIELD_NUMBER: _builtins.int
-    LAST_LEADERSHIP_FIELD_NUMBER: _builtins.int
-    WAS_PROXIED_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol, which is 1."""
     volume: _builtins.str
@@ -338,12 +335,12 @@ class Attach(_message.Message):
     """Counts that process's searches for a node. One search may attach at several nodes."""
     cluster: _builtins.str
     """The cluster ID from an earlier Attached, if the address may have been reused. Another cluster then refuses."""
-    last_leadership: _builtins.str
-    """Attached.leadership of the client's last stream. A later leader checks that it began with the session and these versions."""
-    was_proxied: _builtins.bool
-    """Attached.proxied of that stream, which may then have shown the versions of later leaders too."""
     pid_namespace: _builtins.int
     """Identifies the client's machine and PID namespace, outside which the process IDs of its locks mean nothing."""
+    position: _builtins.bytes
+    """The highest ServerFrame.position that the client has had, also in earlier sessions. If the state's history lacks it, a
+    resumed session ends with "gone-back", and a new one gets Attached.gone_back.
+    """
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes that a resumed session has open."""
@@ -355,14 +352,6 @@ class Attach(_message.Message):
     @_builtins.property
     def delegation(self) -> Global___Delegation:
         """Limits the session to one user of a mount."""
-
-    @_builtins.property
-    def logged_seqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The session's latest successful changes. If the state lacks one, it was rolled back, and the session ends."""
-
-    @_builtins.property
-    def seen_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenFile]:
-        """The open files that changed most recently, for the same check."""
 
     def __init__(
         self,
@@ -392,45 +381,16 @@ class Attach(_message.Message):
         search: _builtins.int = ...,
         cluster: _builtins.str = ...,
         delegation: Global___Delegation | None = ...,
-        logged_seqs: _abc.Iterable[_builtins.int] | None = ...,
-        seen_files: _abc.Iterable[Global___SeenFile] | None = ...,
-        last_leadership: _builtins.str = ...,
-        was_proxied: _builtins.bool = ...,
         pid_namespace: _builtins.int = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "last_leadership", b"last_leadership", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes", "was_proxied", b"was_proxied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "position", b"position", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Attach: _TypeAlias = Attach  # noqa: Y015
-
-@_typing.final
-class SeenFile(_message.Message):
-    """A version of a file that the client has seen."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    """The file."""
-    version: _builtins.int
-    """The version from its attributes."""
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        version: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SeenFile: _TypeAlias = SeenFile  # noqa: Y015
 
 @_typing.final
 class Delegation(_message.Message):
@@ -473,6 +433,7 @@ class OnBehalf(_message.Message):
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     ISSUER_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     identity: _builtins.str
     """The client's identity."""
     address: _builtins.str
@@ -483,6 +444,8 @@ class OnBehalf(_message.Message):
     """The issuer of its token, if that is another identity. It must be an administrator."""
     token_id: _builtins.str
     """The ID of its token. The source may learn of a revocation before the mirror does."""
+    position: _builtins.bytes
+    """The volume's position at the mirror. A source whose history lacks it refuses, because the client would read lost changes."""
     def __init__(
         self,
         *,
@@ -491,10 +454,11 @@ class OnBehalf(_message.Message):
         grant_json: _builtins.str = ...,
         issuer: _builtins.str = ...,
         token_id: _builtins.str = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "grant_json", b"grant_json", "identity", b"identity", "issuer", b"issuer", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "grant_json", b"grant_json", "identity", b"identity", "issuer", b"issuer", "position", b"position", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -524,14 +488,13 @@ class Attached(_message.Message):
     STAMPS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
-    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     PORT_SHIFT_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
-    LEADERSHIP_FIELD_NUMBER: _builtins.int
     MOVES_COOKIES_FIELD_NUMBER: _builtins.int
+    GONE_BACK_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The server's version of this protocol."""
     session: _builtins.int
@@ -568,8 +531,6 @@ class Attached(_message.Message):
     """When the client's certificate or its CA expires; for a token, the signer's. 0 if there is none."""
     cluster: _builtins.str
     """The ID of the cluster that owns the data. At a mirror, that is the source."""
-    source_cluster: _builtins.str
-    """At a mirror: the ID of the cluster that has accepted the session, which may be a restored one."""
     leader: _builtins.str
     """The leader's entry in `addresses`, if the other nodes accept `any_node`."""
     port_shift: _builtins.int
@@ -578,10 +539,10 @@ class Attached(_message.Message):
     """The approximate number of the leader's sessions. A new leader needs time to resume them all."""
     proxied: _builtins.bool
     """This stream passes through a proxy."""
-    leadership: _builtins.str
-    """An opaque ID of the leadership that has accepted this attach. Empty at a mirror."""
     moves_cookies: _builtins.bool
     """The state has format 9, in which a name gets a new cookie when a rename replaces its file. Listings then have no fixed end."""
+    gone_back: _builtins.bool
+    """The state's history lacks Attach.position. The client forgets that position, and refuses writes through its open files."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The client addresses (host:port) of all nodes, including this one."""
@@ -607,18 +568,17 @@ class Attached(_message.Message):
         stamps: _builtins.bytes = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
-        source_cluster: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         leader: _builtins.str = ...,
         port_shift: _builtins.int = ...,
         sessions: _builtins.int = ...,
         proxied: _builtins.bool = ...,
-        leadership: _builtins.str = ...,
         moves_cookies: _builtins.bool = ...,
+        gone_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leadership", b"leadership", "leased_until", b"leased_until", "limited", b"limited", "moves_cookies", b"moves_cookies", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "gone_back", b"gone_back", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "moves_cookies", b"moves_cookies", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -639,6 +599,7 @@ class ServerFrame(_message.Message):
     NOW_NS_FIELD_NUMBER: _builtins.int
     RENEWED_FIELD_NUMBER: _builtins.int
     HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """On relayed streams: a changelog index whose state includes everything in this frame."""
     notice: _builtins.int
@@ -649,6 +610,8 @@ class ServerFrame(_message.Message):
     """Grants ClientFrame.renew."""
     holds_nothing: _builtins.bool
     """With `renewed`, to a proxy: the session has neither exclusive leases nor late changes."""
+    position: _builtins.bytes
+    """With answers or a granted lock: the volume's position in history, as 16 bytes. A later one compares as greater."""
     @_builtins.property
     def attached(self) -> Global___Attached:
         """Only in the first frame of a stream, and alone."""
@@ -677,10 +640,11 @@ class ServerFrame(_message.Message):
         now_ns: _builtins.int = ...,
         renewed: _builtins.bool = ...,
         holds_nothing: _builtins.bool = ...,
+        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "holds_nothing", b"holds_nothing", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "holds_nothing", b"holds_nothing", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "position", b"position", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4399,7 +4363,6 @@ class Response(_message.Message):
     EXISTED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
-    UNLOGGED_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
     BYTES_DONE_FIELD_NUMBER: _builtins.int
     AFFECTED_FIELD_NUMBER: _builtins.int
@@ -4464,8 +4427,6 @@ class Response(_message.Message):
     """The opened file has no name any more, or is in the trash."""
     unacknowledged: _builtins.bool
     """Other mounts may still show the old contents or size. AwaitAcknowledged waits for them."""
-    unlogged: _builtins.bool
-    """The change has succeeded without a log entry, so it does not belong in Attach.logged_seqs."""
     has_more: _builtins.bool
     """The truncation is incomplete, and the client must request it again."""
     bytes_done: _builtins.int
@@ -4595,7 +4556,6 @@ class Response(_message.Message):
         existed: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         unacknowledged: _builtins.bool = ...,
-        unlogged: _builtins.bool = ...,
         has_more: _builtins.bool = ...,
         bytes_done: _builtins.int = ...,
         affected: _builtins.int = ...,
@@ -4633,7 +4593,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,3 @@ CROWD: Final = 1024
 #: The number of sessions in one reply of Activity.Mounts.
 MOUNTS_PAGE_DEFAULT: Final = 50
 MOUNTS_PAGE_MAX: Final = 500
-#: The maximum number of `logged_seqs`, and of `seen_files`, that are checked in an Attach. The newest few are enough, because a
-#: rollback of the state loses the newest changes first.
-EVIDENCE_MAX: Final = 64

@@ -31,17 +31,12 @@ _UNKNOWN_OUTCOME: Final = pb.Response(
 
 
 class SavedSession(NamedTuple):
-    """A session as it is saved in the takeover records.
-
-    `last_seq` is an upper bound of the seqs in use. `logged_seq` is the seq of the latest successful change. It is sent in
-    Attach.logged_seqs, by which the service detects that its state was rolled back.
-    """
+    """A session as it is saved in the takeover records. `last_seq` is an upper bound of the seqs in use."""
 
     number: int
     last_seq: int
     volume_id: int
     root: int
-    logged_seq: int
     secret: bytes
 
 
@@ -139,16 +134,9 @@ class RecordedChanges:
 
     def note_session(self, session: SavedSession) -> None:
         """Record the session, and reserve further seqs beyond its `last_seq`. `self.session.last_seq` is then the limit."""
-        self._put_session(session._replace(last_seq=session.last_seq + _RESERVED_SEQS))
-
-    def note_logged(self, seq: int) -> None:
-        """Record the session's latest successful change."""
-        if self.session is not None:
-            self._put_session(self.session._replace(logged_seq=seq))
-
-    def _put_session(self, session: SavedSession) -> None:
+        session = session._replace(last_seq=session.last_seq + _RESERVED_SEQS)
         # Write the new record before dropping the old one. Otherwise a crash in between would lose the session.
-        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:5]), session.secret)
+        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:4]), session.secret)
         self._drop_session()
         self.session, self._session_slot = session, slot
 

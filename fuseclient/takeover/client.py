@@ -56,13 +56,13 @@ class RecordedSession(Session):
         self._is_on_trial = is_on_trial
         self._records = records
         self._changes = records.changes
+        self.position = records.position
         # Files with inherited writes whose commit conditions (see `make_conditional`) will be recorded at the next attach.
         self._unrecorded: set[int] = set()
 
     def restore(self, saved: SavedSession) -> list[tuple[pb.Request, _Answer]]:
         """Continue a session of an earlier worker. Returns its unanswered changes, which are queued again."""
         self.id, self.secret = saved.number, saved.secret
-        self._logged.append(saved.logged_seq)
         sent, queued = self._changes.sent, []
         self._conditions = {ino: index for ino, (index, _) in self._records.conditions.items()}
         # Submit each change with its original seq, so that the service recognizes it and does not apply it twice. It counts as
@@ -97,7 +97,7 @@ class RecordedSession(Session):
         self._is_on_trial = False
         super().accepted(attached)
         if self._changes.session is None:
-            self._changes.note_session(SavedSession(self.id, self._last_seq, attached.volume_id, attached.root, 0, self.secret))
+            self._changes.note_session(SavedSession(self.id, self._last_seq, attached.volume_id, attached.root, self.secret))
 
     def expire(self, error: FsError) -> None:
         self.was_dormant = True
@@ -151,6 +151,10 @@ class RecordedSession(Session):
             self._changes.submitted(request, unique)
         return future
 
+    def set_position(self, position: bytes) -> None:
+        self._records.set_position(position)
+        super().set_position(position)
+
     def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
         # Update the records before `take` lets the session acknowledge these seqs. EINPROGRESS is not a final answer: the
         # change is sent again with the same seq, so its record must stay.
@@ -158,8 +162,6 @@ class RecordedSession(Session):
             for response in responses:
                 pending = self._pending.get(response.id)
                 if pending is not None and pending.seq and response.errno != errno.EINPROGRESS:
-                    if not (response.errno or response.unlogged):
-                        self._changes.note_logged(pending.seq)
                     self._changes.answered(pending.seq, response)
         super().take(responses, now_s)
 

@@ -28,6 +28,7 @@ NOTE: Final = 129  # head: the name; data: the value
 UNREPORTED: Final = 130  # a bitmap of inodes whose reads the servers have not recorded yet
 CACHED: Final = 131  # a bitmap of inodes that the kernel can read without sending a request
 REQUEST: Final = 132  # a waiting request that the kernel cannot resend. Head: unique, and the wrapped key if it is encrypted
+POSITION: Final = 133  # head: the highest position in history that the volume's sessions were shown
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"
@@ -40,9 +41,9 @@ LOSS_NOTE: Final = b"jl"  # a volume's name, or empty for the default; value: 1 
 MOVE_NOTE: Final = b"jm"  # an inode whose rename has failed at a junction; value: the name of the other volume
 URL_NOTE: Final = b"ju"  # nothing; value: the VOLUME/DIRECTORY to which the mount's URL resolves through junctions
 
-# The head has the session's number, an upper bound of its seqs, the volume ID, the root inode, and the seq of the latest
-# successful change. The data is the session's secret.
-SESSION_HEAD: Final = struct.Struct("<QQQQQ")
+# The head has the session's number, an upper bound of its seqs, the volume ID, the root inode, and eight unused bytes.
+# The data is the session's secret.
+SESSION_HEAD: Final = struct.Struct("<QQQQ8x")
 #: The head has the seq (0 if not sent yet), unique, mark and first. For a commit, mark is the order of the last write that it
 #: covers. For a BATCH, first and mark are the orders of its first and last part. The local Response follows if the change was
 #: made under a lease. The data is the Request.

@@ -76,6 +76,8 @@ class VolumeRecords:
         self.waits: dict[int, int] = {}  # the slots by seq
         self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
         self.waking_slot: int | None = None
+        self.position = b""  # Session.position, which outlasts the session
+        self._position_slot: int | None = None
         self.unreported, self.cached = RecordedSet(slots, kinds.UNREPORTED), RecordedSet(slots, kinds.CACHED)
         self._load(records)
         #: The locks of earlier workers, even if their session turns out to have ended.
@@ -102,6 +104,7 @@ class VolumeRecords:
             kinds.LOSS: self._load_loss,
             kinds.WAKING: self._load_waking,
             kinds.CONDITION: self._load_condition,
+            kinds.POSITION: self._load_position,
             kinds.UNREPORTED: self.unreported.load,
             kinds.CACHED: self.cached.load,
         }
@@ -135,6 +138,19 @@ class VolumeRecords:
         ino, index = kinds.CONDITION_HEAD.unpack(record.head)
         self.drop_condition(ino)
         self.conditions[ino] = index, record.slot
+
+    def _load_position(self, record: SlotRecord) -> None:
+        self._replace_position(record.head, record.slot)
+
+    def set_position(self, position: bytes) -> None:
+        """Record the highest position in history that was shown. An empty one drops the record."""
+        slot = self.slots.put(kinds.POSITION, self.slots.next_order(), position) if position else None
+        self._replace_position(position, slot)
+
+    def _replace_position(self, position: bytes, slot: int | None) -> None:
+        if self._position_slot is not None:
+            self.slots.drop(self._position_slot)
+        self.position, self._position_slot = position, slot
 
     def end_session(self) -> dict[int, int]:
         """Drop all records that belong to the session. Returns the number of the kernel's request for each unanswered seq.
@@ -299,6 +315,7 @@ class TakeoverRecords:
         for fh in list(records.handles):
             records.closed(fh)
         records.changes.loss_reported()
+        records.set_position(b"")
         records.unreported.close()
         records.cached.close()
         # Remove the section's note last. A successor treats records in a section without a note as damage.

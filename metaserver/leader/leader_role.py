@@ -21,7 +21,6 @@ from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.serving.lost_changes import Baseline
 from keelfs.metaserver.serving.queries import Authority
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.serving.requests import WITH_LEASE, WITHOUT_LEASE, Requests
@@ -36,6 +35,8 @@ from keelfs.protos import meta_pb2, recalls
 class LeaderRole:
     """Implements ServingRole."""
 
+    has_all_changes = True
+
     def __init__(
         self,
         tables: LeaderTables,
@@ -43,14 +44,12 @@ class LeaderRole:
         admission: Admission,
         barrier: Barrier,
         requests: Requests,
-        baseline: Baseline,
     ) -> None:
         self.barrier: Final = barrier
         self._tables = tables
         self._writes = writes
         self._admission = admission
         self._requests = requests
-        self.baseline: Final = baseline
         self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases)
 
     @property
@@ -72,7 +71,6 @@ class LeaderRole:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
         # Reads of a snapshot cannot rely on the mount's lease, because a proxy renews that lease without asking the leader.
         stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
-        stream.frame.attached.leadership = self.baseline.leadership
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 

@@ -40,7 +40,6 @@ from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.changes import LoggedChanges
-from keelfs.metaserver.serving.lost_changes import Baseline
 from keelfs.metaserver.serving.requests import Requests
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
@@ -101,7 +100,7 @@ class LeaderState(ElectedState, WriteConditions):
             tables.streams.ending_of,
         )
         requests = Requests(self._resources, tables, self.supervision, queries, changes)
-        return LeaderRole(tables, self.writes, admission, self.barrier, requests, Baseline(self._resources))
+        return LeaderRole(tables, self.writes, admission, self.barrier, requests)
 
     def owns_data(self) -> bool:
         return succession.fence(self._resources.store) is None

@@ -591,4 +591,4 @@ def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
         return bool(message.name.startswith(b"keel."))
     if kind == "list_changed":
         return not (message.until or message.after)
-    return kind in _SUMMING_UP or (kind == "confirm" and stream.position is not None)
+    return kind in _SUMMING_UP or (kind == "confirm" and stream.index is not None)

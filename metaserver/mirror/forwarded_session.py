@@ -88,12 +88,12 @@ class ForwardedSession:
         ttl_s: float,
         limited: bool,
         settings_json: str = "",
-        cluster: str = "",
+        has_gone_back: bool = False,
     ) -> None:
         self.session: Final = session
         self.barrier: Final = self if strong else None
         self._settings_json = settings_json  # the volume's settings at the source
-        self._cluster = cluster  # the ID that the source reported
+        self._has_gone_back = has_gone_back
         self._ttl_s = ttl_s
         self._limited = limited
         self._source = source
@@ -126,7 +126,7 @@ class ForwardedSession:
         # received the data key for those slices yet.
         attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
         attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited
-        attached.source_cluster = self._cluster
+        attached.gone_back = self._has_gone_back
 
     def join(self, stream: Stream) -> None:
         self._stream = stream
@@ -282,7 +282,7 @@ class ForwardedSession:
                 self._notify_waiters(self._waiters_by_request.pop(response.id), None)
         for notification in frame.notifications:
             if notification.WhichOneof("what") in _FORWARDED_NOTIFICATIONS:
-                stream.frame.notifications.append(notification)
+                stream.notify(notification)
         stream.wake()
 
     def _watch(self, stream: Stream, response: meta_pb2.Response, kind: str, directory: int) -> None:

@@ -4,6 +4,7 @@ consistency  source     the mount
 local        -          reads; its session exists only on this node, and changes are refused with EROFS
 others       is up      has a session of the source (forwarded_session.py)
 others       is down    existing mounts can read, and their changes wait; new ones are treated as local until the source is back
+others       went back  is treated as local, if the source has lost changes that this mirror has
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import history, mirror
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, SessionRecord
 from keelfs.metaserver.access.caller import RemoteCaller
@@ -27,7 +28,7 @@ from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.endings import MIRROR_DIVERGED, Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
 from keelfs.protocol.client_stream import ClientStream, Disconnected
@@ -98,7 +99,7 @@ class ForwardedSessions:
                 ttl_s=attached.ttl_ms / 1000,
                 limited=attached.limited,
                 settings_json=attached.settings_json,
-                cluster=attached.source_cluster or attached.cluster,
+                has_gone_back=attached.gone_back,
             )
         self._forwarded_sessions.add(forwarded)
         return forwarded
@@ -169,7 +170,10 @@ class ForwardedSessions:
         return LiveSession(record, self._clock(), awaited=False)
 
     async def _attach_at_source(self, attach: meta_pb2.Attach, permit: Permit) -> tuple[ClientStream, meta_pb2.Attached] | None:
-        """Attach at the source's leader. Returns None if the source has no leader or is down. Raises AttachRefused."""
+        """Attach at the source's leader. Raises AttachRefused.
+
+        Returns None if the source has no leader, is down, or has lost changes that this mirror shows.
+        """
         relayed = meta_pb2.Attach()
         relayed.CopyFrom(attach)
         relayed.relayed, relayed.token = True, ""
@@ -177,6 +181,7 @@ class ForwardedSessions:
         client.identity, client.address = permit.caller.identity, permit.caller.address
         client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
         client.token_id = permit.caller.token_id
+        client.position = history.encode(history.position(self._txn, permit.subtree.volume))
         reason = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
@@ -191,6 +196,9 @@ class ForwardedSessions:
                             reason = str(error)
                         except Disconnected as ended:
                             reason = str(ended)
+                            if ended.end is not None and ended.end.reason == MIRROR_DIVERGED.reason:
+                                _log.warning("a mount can only read", client=attach.client, reason=reason)
+                                return None
                             if ended.end is not None and ended.end.code != End.UNAVAILABLE:
                                 raise AttachRefused(ending_of(ended)) from ended
                     await asyncio.sleep(_RETRY_S)

@@ -305,7 +305,8 @@ class ProxiedSession:
                 watch_answer(self._proxy.interest, self._proxy.txn, stream, kind, response.attr)
             stream.frame.responses.append(response)
             stream.account(response.ByteSize())
-        stream.frame.notifications.extend(frame.notifications)
+        for notification in frame.notifications:
+            stream.notify(notification)
         stream.frame.now_ns = frame.now_ns
         stream.frame.renewed |= frame.renewed
         stream.wake()

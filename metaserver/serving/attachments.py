@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from keelfs.core import footprint, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, components
-from keelfs.core.cluster import formats, mirror, moves
+from keelfs.core.cluster import formats, history, mirror, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
@@ -28,11 +28,11 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_leftover_snapshot_at
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving import listed_files, lost_changes, recorded_paths
+from keelfs.metaserver.serving import listed_files, recorded_paths
 from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_tables import SessionTables
-from keelfs.metaserver.session import session_limits
-from keelfs.metaserver.session.endings import FROZEN, Ending
+from keelfs.metaserver.session import session_limits, shown_position
+from keelfs.metaserver.session.endings import FROZEN, MIRROR_DIVERGED, Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.permits import CHANGED, denied
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
@@ -99,6 +99,8 @@ class Attachments:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
         if attach.stateless and (attach.session or attach.acknowledges or attach.leases or attach.HasField("delegation")):
             raise wire.FrameError("a stateless session cannot be resumed or delegated, and has no caches or leases")
+        for position in (attach.position, attach.on_behalf.position):
+            shown_position.parse(position)
         if self._role.barrier is not None:
             if self._sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
@@ -139,7 +141,7 @@ class Attachments:
             barrier=(forwarded and forwarded.barrier) or self._role.barrier,
             # A forwarded session gets the time from its source or leader instead.
             time=resources.time if forwarded is None else None,
-            position=resources.position if attach.relayed else None,
+            index=resources.position if attach.relayed else None,
         )
         stream.process = attach.process
         wants_cache = attach.acknowledges and not attach.relayed
@@ -153,7 +155,10 @@ class Attachments:
         stream.keeps_pages = wants_cache and bool(attach.open_inodes) and not stream.snapshot
         session.permit = permit
         self._fill_attached(accepted, stream, resumed=bool(attach.session))
+        stream.frame.attached.gone_back = self._has_lost(attach.position, session.volume)
         self._role.prepare(stream, attach, forwarded)
+        seen = history.START if stream.frame.attached.gone_back else shown_position.parse(attach.position)
+        stream.position = shown_position.ShownPosition(resources.store, session.volume, seen)
         return stream
 
     def _fill_attached(self, accepted: AcceptedClient, stream: Stream, *, resumed: bool) -> None:
@@ -319,6 +324,8 @@ class Attachments:
                 limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
                 await self._sessions.wake(attach.session, attach.secret, permit, limits)
             session = await self._resume(attach, permit)
+        elif self._has_lost(attach.on_behalf.position, volume.id):
+            raise AttachRefused(MIRROR_DIVERGED)
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
             if attach.HasField("delegation") and not self._txn.may_be_live(root.ino):
@@ -348,7 +355,8 @@ class Attachments:
         guard, knows_secret = self._permits.guard(permit, attach.session), False
         with contextlib.suppress(CorruptState):  # `resume` does not need the session's record
             knows_secret = self._knows_secret(attach)
-        has_gone_back = lost_changes.has_gone_back(self._txn, attach, self._role.baseline, guard, knows_secret=knows_secret)
+        volume = permit.subtree.volume
+        has_gone_back = self._has_lost(attach.position, volume) or self._has_lost(attach.on_behalf.position, volume)
         if has_gone_back and not knows_secret:
             raise AttachRefused(_GONE_BACK)  # close nothing, because another client may have the session's number by now
         session = self._sessions.resume(*proof)
@@ -380,6 +388,12 @@ class Attachments:
         session.accept(attach)
         self._tables.open_files.attach(session.id, open_inodes)
         return session
+
+    def _has_lost(self, position: bytes, volume: int) -> bool:
+        """Whether this node knows that the volume has lost the changes up to a position that a client or a mirror has."""
+        if not self._role.has_all_changes:
+            return False
+        return history.compare(self._resources.store, shown_position.parse(position), volume) is not history.Standing.KNOWN
 
     def _volume(self, name: str) -> Volume:
         detail = f"there is no volume {name[:80]!r} here"

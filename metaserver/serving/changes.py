@@ -91,9 +91,6 @@ def _answer_without_logging(stream: Stream, request: meta_pb2.Request, answer: R
         wire.encode_error(stream.frame, request.id, answer)
     else:
         wire.encode_result(stream.frame, request.id, request.WhichOneof("op") or "", answer)
-        # Without this flag, the client would report the seq as logged when it resumes its session. The state may have no result
-        # for that seq, which would look like a rollback (lost_changes.py).
-        stream.frame.responses[-1].unlogged = not answer.errno
 
 
 def _accept(request: meta_pb2.Request, kind: str) -> Op:

@@ -23,7 +23,7 @@ class Forwarder:
     """Implements ServingRole. `requests` executes the requests that are not forwarded."""
 
     is_full = False  # it queues no changes
-    baseline = None  # a proxy or a mirror may lag
+    has_all_changes = False
 
     def __init__(self, tables: SessionTables, forwarding: Forwarding, barrier: Barrier | None, requests: Requests) -> None:
         self.barrier: Final = barrier

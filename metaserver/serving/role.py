@@ -14,7 +14,6 @@ from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
-from keelfs.metaserver.serving.lost_changes import Baseline
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -27,8 +26,8 @@ class ServingRole(Protocol):
         """The read barrier that confirms that this node's state is current. None if shared leases guarantee that instead."""
 
     @property
-    def baseline(self) -> Baseline | None:
-        """The state with which this node began to lead. None at a proxy or a mirror."""
+    def has_all_changes(self) -> bool:
+        """Whether the state, behind `barrier`, has every change that still exists. A proxy or a mirror may lag."""
 
     @property
     def is_full(self) -> bool:

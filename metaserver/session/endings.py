@@ -45,6 +45,9 @@ FAILED: Final = Ending(End.UNAVAILABLE, "failed", "the server failed and stops")
 GONE: Final = Ending(End.UNAVAILABLE, "failed", "the connection is gone")
 MOVED: Final = Ending(End.UNAVAILABLE, "store-changed", "the volume's settings have changed; resume the session")
 FROZEN: Final = Ending(End.UNAVAILABLE, "moving", "the volume is moving to another Raft group; resume the session")
+MIRROR_DIVERGED: Final = Ending(
+    End.ABORTED, "mirror-diverged", "the source has lost changes that this mirror has; create the mirror again, or promote it"
+)
 IGNORES_INVALIDATIONS: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge invalidations")
 UNACKNOWLEDGED: Final = Ending(End.UNAVAILABLE, "failed", "the client does not acknowledge its results; resume the session")
 OVERFULL: Final = Ending(End.UNAVAILABLE, "failed", "the connections of this identity or token hold too much memory")

@@ -38,13 +38,14 @@ class Exclusive(NamedTuple):
 class Outbox:
     """The sending half of a stream (streams.py).
 
-    If `time` is given, each frame carries the time of day. If `position` is given, each frame carries the index that it
-    returns.
+    If `time` is given, each frame carries the time of day. If `index` is given, each frame carries the index that it
+    returns. A frame that tells the client something about the state carries `position`.
     """
 
-    def __init__(self, time: NodeTime | None = None, position: Callable[[], int] | None = None) -> None:
+    def __init__(self, time: NodeTime | None = None, index: Callable[[], int] | None = None) -> None:
         self._time = time
-        self.position: Final = position
+        self.index: Final = index
+        self.position: Callable[[], bytes] = bytes
         self.recalls = 0  # the approximate number of recalls that the client has not answered
         self.in_flight = 0  # changes and reads without a result yet
         self.ending: Ending | None = None
@@ -56,6 +57,7 @@ class Outbox:
         self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer is sent (activity/)
         self._notices = 0  # frames with invalidations so far
         self._invalidates = False  # whether `frame` has invalidations
+        self._grants_lock = False  # whether `frame` has a LockGranted
         self._queued_inodes: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
         #: Set by the sender, and called when something was added to `frame` or the stream must end.
         self.wake: Callable[[], None] = lambda: None
@@ -126,6 +128,7 @@ class Outbox:
     def notify(self, notification: meta_pb2.Notification) -> None:
         """Queue a notification other than an invalidation."""
         self.frame.notifications.append(notification)
+        self._grants_lock |= notification.HasField("lock_granted")
         self.wake()
 
     def end(self, ending: Ending) -> None:
@@ -177,8 +180,12 @@ class Outbox:
             return
         if self._time is not None:
             frame.now_ns = self._time.wall_ns()
-        if self.position is not None:
-            frame.index = self.position()
+        if self.index is not None:
+            frame.index = self.index()
+        # Renewals and invalidations have no position, or a rollback would also fence the mounts that have only been idle.
+        if frame.responses or self._grants_lock:
+            frame.position = self.position()
+            self._grants_lock = False
         if self.timed:
             self._finish_timed()
         if self._invalidates:

@@ -89,15 +89,15 @@ class Stream(Outbox):
         guard: Guard | None = None,
         barrier: ReadBarrier | None = None,
         time: NodeTime | None = None,
-        position: Callable[[], int] | None = None,
+        index: Callable[[], int] | None = None,
     ) -> None:
         """Create a stream and its lane.
 
         `on_error` is called with the exceptions of the stream's work. `guard` is None if the grant allows everything in the
-        volume. `barrier` is None if the state is always current enough for a read. For a mirror's streams, `position` returns
-        the index of the changelog's newest record.
+        volume. `barrier` is None if the state is always current enough for a read. For a mirror's streams, `index` returns
+        that of the changelog's newest record.
         """
-        super().__init__(time, position)
+        super().__init__(time, index)
         self.volume: Final = volume
         self.session: Final = session
         self.budget: Final = budget

@@ -6,7 +6,7 @@ volume's version of the file from then on.
 If a program kept writing after some of its data was lost, the file would have zeros in place of that data. So when a session
 ends for good, these writers are *fenced*, which means that their further writes fail:
 
-- all writers, if the cluster may have returned to an older state;
+- all writers, if the cluster has lost changes that this client has seen;
 - the writers of a file that is missing in the next session, or older than it was;
 - the writers of a file whose data is set aside, unless they append.
 
@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import heapq
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
@@ -31,8 +30,6 @@ from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import VERSION_SHIFT
-from keelfs.protos.session_limits import EVIDENCE_MAX
 
 if TYPE_CHECKING:
     from keelfs.client.files.set_aside import SetAsideFiles
@@ -50,20 +47,12 @@ class Reopening:
         self._files = cache.files
         self._handles = cache.handles
         self._suspended: set[OpenFile] = set()  # the files that the journal is setting aside, until it calls `resume`
-        cache.meta.events.seen_files.subscribe(self._newest_files)
         cache.meta.events.gone_back.subscribe(self._gone_back)
 
     def _gone_back(self) -> None:
         for fh, handle in self._handles.files.items():
             if handle.writable:
                 self._table.mark_lost(fh)
-
-    def _newest_files(self) -> list[pb.SeenFile]:
-        """The open files with the highest versions, except for versions that this mount has made under a lease."""
-        # A lost file that stays open must not make every later restart look like another rollback.
-        files = (file for file in self._files.values() if not file.is_unconfirmed)
-        versions = ((file.version, file.ino) for file in files if not file.version % (1 << VERSION_SHIFT))
-        return [pb.SeenFile(ino=ino, version=version) for version, ino in heapq.nlargest(EVIDENCE_MAX, versions)]
 
     def session_ended(self, *, wakes: bool) -> None:
         """Reopen all open files, which the server no longer holds for us. `wakes` is true if the session is only dormant.

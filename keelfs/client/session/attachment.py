@@ -17,9 +17,6 @@ class Attachment:
     volume_id: int = 0
     root: int = 0  # the inode of the mounted directory
     cluster: str = ""  # id of the cluster that owns the volume's data
-    session_cluster: str = ""  # id of the cluster that has the session; a restore, recovery or promotion changes it
-    leadership: str = ""  # the next attach repeats this and `proxied`, so that a later leader can detect a rollback
-    proxied: bool = False
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
     ttl_s: float = 0.0  # a silent session expires after this time
@@ -46,9 +43,6 @@ class Attachment:
             volume_id=attached.volume_id,
             root=attached.root,
             cluster=attached.cluster,
-            session_cluster=attached.source_cluster or attached.cluster,
-            leadership=attached.leadership,
-            proxied=attached.proxied,
             settings=VolumeSettings.parse(attached.settings_json),
             terms=terms,
             ttl_s=max(attached.ttl_ms, 1) / 1000,

@@ -83,7 +83,8 @@ class Connector:
         self._last_logged = ""  # the last message about certificates and similar problems
         self._last_logged_s = float("-inf")
         self._needs_session = False
-        # Whether the server has reported "gone-back" since the last stream: its state lacks changes that this client has seen.
+        # Whether the server has reported "gone-back" since the last stream. A mirror may then offer a read-only session, which
+        # does not repeat that.
         self._has_gone_back = False
         self._files = dialer.access.session_files
         self._is_detached = False  # the server has confirmed the detach
@@ -284,8 +285,9 @@ class Connector:
         # Emit this before the check below, because listeners add the files of cached opens to the session's open files.
         self._events.reset.emit(LOST)
         # If a file was opened after the attach was sent, the new leader does not know of it, and could free it. Attach again
-        # with the complete list.
-        if not self._session.holds_only(connection.attach.open_inodes):
+        # with the complete list. Likewise, the new leader has not checked a position that arrived after the attach was sent.
+        attach = connection.attach
+        if not self._session.holds_only(attach.open_inodes) or attach.position != self._session.position:
             return await self._redial(
                 StreamEnded(StreamEnd.LOST, "another node leads", hint=connection.address), connection.stream
             )
@@ -368,10 +370,11 @@ class Connector:
         if self._denials >= DENIALS:
             self._sender.error = None
             self._events.reset.emit(EXPIRED)  # emitted again, because only now can open files be reopened
-        # The state may have lost synced changes. Without this event, programs would keep writing to files whose earlier data is
-        # gone.
-        if not self._session.id and (self._has_gone_back or new.session_cluster != old.session_cluster):
+        if connection.attached.gone_back or (self._has_gone_back and not self._session.id):
+            _log.error("the servers have lost changes that were seen here; files must be opened again", url=str(self._url))
+            # Without this event, programs would keep writing to files whose earlier data is gone.
             self._events.gone_back.emit()
+            self._session.set_position(b"")
         self._denials, self._has_gone_back = 0, False
         self._denied_backoff.reset()
         self.reconnects += 1

@@ -62,7 +62,7 @@ class SessionEvents:
         self.reset: Event[[str], None] = Event()
         #: The session is over, and its unanswered requests have failed with this error.
         self.session_ended: Event[[FsError], None] = Event()
-        #: A new session begins, and the service may have lost changes that the previous session had synced.
+        #: A new session begins, and the service has lost changes that this client has made or seen.
         self.gone_back: Event[[], None] = Event()
 
         #: An invalidation, a recall, or an update on locks or quotas. It is emitted before the answers of the same frame.
@@ -74,8 +74,6 @@ class SessionEvents:
         #: The members of the cache group have changed. The argument is a serialized GroupChange.
         self.group_changed: Event[[bytes], None] = Event()
 
-        #: Asked before the session is resumed. Listeners return the versions of open files, for Attach.seen_files.
-        self.seen_files: Event[[], Sequence[pb.SeenFile]] = Event()
         #: Asked before the first frame is sent on a new stream. After that frame, other mounts' changes no longer wait for the
         #: old stream's lease. Listeners return an awaitable that delays the frame, or None.
         self.before_stream: Event[[], Awaitable[None] | None] = Event()

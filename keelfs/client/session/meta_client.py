@@ -293,9 +293,6 @@ class MetaClient:
 
     def _attach_message(self) -> pb.Attach:
         attach = self.session.attach(self.url.volume, self.url.subdir, self._name)
-        for files in self.events.seen_files.ask() if attach.session else ():
-            attach.seen_files.extend(files)
-        attach.last_leadership, attach.was_proxied = self.attachment.leadership, self.attachment.proxied
         attach.leases = self.router is not None
         attach.MergeFrom(self._options)
         return attach

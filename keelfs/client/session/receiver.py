@@ -160,6 +160,8 @@ class FrameReceiver:
     def _deliver(self, frame: pb.ServerFrame, now_s: float) -> None:
         lease = self.lease
         self.time.observe(frame.now_ns)
+        if frame.position > self._session.position:
+            self._session.set_position(frame.position)
         notifications = frame.notifications
         # Notifications come first, so that code which acts on an answer sees no cache entry that this frame invalidates.
         expired = self._notify(notifications) if notifications else None

@@ -28,7 +28,6 @@ from keelfs.core.operations import REQUESTS, requests_that
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.latency import Durations
-from keelfs.protos.session_limits import EVIDENCE_MAX
 
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = pb.ClientFrame.REQUESTS_FIELD_NUMBER << 3 | 2  # length-delimited
@@ -84,6 +83,8 @@ class Session:
         self.round_trips: Durations | None = None
         self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
         self.last_id = 0
+        #: The highest position in history that the service has shown, in this session or an earlier one.
+        self.position = b""
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
         self.secret = b""
@@ -97,7 +98,6 @@ class Session:
         self._conditions: dict[int, int] = {}  # by inode: the log index that its commits carry (`make_conditional`)
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
-        self._logged: deque[int] = deque(maxlen=EVIDENCE_MAX)  # the seqs of the latest successful changes
         self._answered: set[int] = set()  # answered seqs above `acked_seq`
         self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
         self.postponed: list[_Pending] = []
@@ -249,6 +249,10 @@ class Session:
 
     # responses
 
+    def set_position(self, position: bytes) -> None:
+        """Remember a position. Call this before anything that came with it is used."""
+        self.position = position
+
     def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
         """Complete the requests that these responses answer. Responses to unknown requests are ignored."""
         pop = self._pending.pop
@@ -265,10 +269,6 @@ class Session:
                 self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
-                # The next attach lists these seqs, so that the leader can detect whether its state was rolled back. Leave out
-                # changes without a log entry, which would be mistaken for lost ones.
-                if not (response.errno or response.unlogged):
-                    self._logged.append(pending.seq)
                 if response.unacknowledged:
                     self.on_unacknowledged(int.from_bytes(response.attr[:8], "little"), pending.seq)
             # The service holds the inode even if the caller is gone, so this must run before the check of the future.
@@ -364,7 +364,7 @@ class Session:
             secret=self.secret,
             client=client,
             open_inodes=list(self._held) if self.id else (),
-            logged_seqs=self._logged,
+            position=self.position,
             protocol=1,
             acknowledges=True,
             wakes=self.is_dormant,

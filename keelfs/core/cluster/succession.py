@@ -118,20 +118,15 @@ def versions_ahead(txn: ReadTxn) -> int:
     A damaged record gives 0, because raising would make every entry fail. fsck reports the damage.
     """
     epoch_value, ahead_value = txn.get(keys.EPOCH), txn.get(keys.AHEAD)
-    return 0 if epoch_value is None and ahead_value is None else _ahead(epoch_value, ahead_value) or 0
-
-
-def is_offset_damaged(txn: ReadTxn) -> bool:
-    """Whether `versions_ahead` cannot be read, so that new versions may be lower than earlier ones."""
-    return _ahead(txn.get(keys.EPOCH), txn.get(keys.AHEAD)) is None
+    return 0 if epoch_value is None and ahead_value is None else _ahead(epoch_value, ahead_value)
 
 
 @lru_cache(4)  # cached, because this is called for every entry
-def _ahead(epoch_value: bytes | None, ahead_value: bytes | None) -> int | None:
+def _ahead(epoch_value: bytes | None, ahead_value: bytes | None) -> int:
     try:
         return max(decode(epoch_value).ahead if epoch_value else 0, codec.decode_counter(ahead_value) if ahead_value else 0)
     except CorruptState:
-        return None
+        return 0
 
 
 def log_index(txn: ReadTxn, ctx: Context) -> int:

@@ -16,6 +16,7 @@ from unittest.mock import AsyncMock
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
 from keelfs.core.cluster import catalog, move_keys, moves
+from keelfs.core.cluster import history as positions
 from keelfs.core.cluster.catalog import PlaceAction
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.data import extents
@@ -51,7 +52,8 @@ class Group:
 
     def apply(self, items: tuple[Item, ...], volume: int) -> list[Result]:
         self.index += 1
-        entry, buffer = Entry(self.index, self.now_ns, items, volume), RecordingBuffer(self.txn)
+        epoch = self.number << 32 | self.index // 16  # the leader changes now and then
+        entry, buffer = Entry(self.index, self.now_ns, items, volume, epoch=epoch), RecordingBuffer(self.txn)
         results = machine.apply(buffer, entry)
         buffer.replay()
         self.entries.append(entry)
@@ -151,6 +153,7 @@ class Cluster:
         self.mirrored_ns: int | None = None
         self.sent: list[tuple[int, Step]] = []  # the network may deliver each again, at any time
         self._handed_over: dict[bytes, bytes] = {}
+        self._shown = [positions.START]  # the positions that the volume's mounts were shown
         for _ in range(steps):
             for load in (self.load, *self.others):
                 load.step()
@@ -257,6 +260,9 @@ class Cluster:
 
     def check(self) -> None:
         owner = self.owner
+        if owner.has("vol") and (position := positions.position(owner.txn, self.volume)) != self._shown[-1]:
+            assert position > self._shown[-1], "the volume's count has decreased (H1)"
+            self._shown.append(position)
         for group in self.groups.values():
             if moves.may_delete(group.txn, self.volume) and any(
                 deletion.volume == self.volume for deletion in reads.pending_deletions(group.txn)
@@ -278,6 +284,8 @@ class Cluster:
             assert next(group.txn.scan(keys.RECEIVED), None) is None
             assert catalog.home(group.txn, "vol") == owner.number
             assert group is owner or not (group.keys_of(self.volume) or group.txn.get(keys.volume_name("vol")))
+        standings = {positions.compare(owner.txn, position, self.volume) for position in self._shown}
+        assert standings == {positions.Standing.KNOWN}, "a move looks like a rollback (H1)"
         for load in (self.load, *self.others):
             load.compare()
             group = load.world.group

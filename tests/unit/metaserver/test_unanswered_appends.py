@@ -215,7 +215,7 @@ async def log(request: pytest.FixtureRequest, clusters: tuple[Harness, Harness],
             proxy = site.followers[0]
             meta = await stack.enter_async_context(client(site, proxy, proxy.listen))
             other = await stack.enter_async_context(client(site, site.leader, "leader"))
-            assert meta.attachment.proxied
+            assert meta.dialer.is_proxied
         else:
             meta, other = (
                 await connected(mirror if request.param == "mirror" else source, stack),

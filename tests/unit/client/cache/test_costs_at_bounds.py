@@ -264,7 +264,7 @@ async def inherited_batches(scene: Scene) -> Operation:
     """A successor loads `count` batches once, at its first measured operation; see PER_ITEM."""
     scene.lower(slots, _SLAB_BYTES=16 * 136)  # or the free slots would dominate the cost
     changes, order = scene.records(directory := scene.directory()).top.changes, numbers()
-    changes.note_session(SavedSession(1, 0, 1, ROOT, 0, b""))
+    changes.note_session(SavedSession(1, 0, 1, ROOT, b""))
     for seq in range(1, scene.count + 1):
         changes.applied_locally(request := pb.Request(mkdir=pb.MkDir()), pb.Response(cookie=1), waits=True)
         changes.join([request])

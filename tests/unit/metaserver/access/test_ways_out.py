@@ -247,7 +247,7 @@ async def test_a_tenant_cannot_resume_another_identitys_session_with_its_secret(
 @pytest.mark.full
 async def test_a_tenant_cannot_end_another_session_by_claiming_a_rollback(scene: Scene) -> None:
     victim = scene.admin.attached
-    claim = {"last_leadership": victim.leadership + "0", "session": victim.session}
+    claim = {"position": bytes(range(16)), "session": victim.session}
     for secret, reason in ((b"guess", "gone-back"), (victim.secret, "no-session")):
         async with scene.eve(secret=secret, **claim) as eve:
             assert (await eve.ended()).reason == reason
@@ -255,12 +255,11 @@ async def test_a_tenant_cannot_end_another_session_by_claiming_a_rollback(scene:
 
 
 @pytest.mark.full
-async def test_a_tenant_cannot_probe_the_version_of_an_outside_file(scene: Scene) -> None:
-    hidden, own = ([pb.SeenFile(ino=tree.file, version=1 << 63)] for tree in (scene.other, scene.own))
-    async with scene.eve() as first, scene.eve(seen_files=hidden, **first.resume_fields) as second:
-        assert not (await second.ask(pb.GetAttr(ino=scene.own.file))).errno
-        async with scene.eve(seen_files=own, **first.resume_fields) as third:
-            assert (await third.ended()).reason == "gone-back"
+@pytest.mark.parametrize("position", [b"short", b"\xff" * 16, bytes(1000)])
+async def test_an_invalid_position_costs_only_its_attach(scene: Scene, position: bytes) -> None:
+    async with scene.eve(position=position) as eve:
+        assert (await eve.ended()).code == pb.End.INVALID_ARGUMENT
+    assert not (await scene.admin.create(b"still attached")).errno
 
 
 @pytest.mark.full

@@ -23,6 +23,7 @@ from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
 from keelfs.core import codec, keys
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
+from tests.kit.logs import capture_logs
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of
@@ -79,8 +80,7 @@ async def test_after_a_rollback_writers_get_eio_and_leave_no_zero_filled_gaps(
             assert await file.read(0, 99) == b"kept"
         await store(await open_file(writer, b"table"), 4, b"new")
         assert await witness_file.read(0, 99) == b"keptnew"
-        if rollback != "restore":  # a restore closes all sessions
-            await store(untouched, 4, b"new")
+        await store(untouched, 4, b"new")
 
 
 def delay_return(client: Client) -> asyncio.Event:
@@ -228,6 +228,38 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
 
         await until(has_new_session)
         assert await refusal(log.write(8, b"more")) == errno.EIO
+
+
+@pytest.mark.full
+async def test_a_mirror_that_shows_lost_changes_forwards_no_new_writer(tmp_path: Path, bucket: Bucket) -> None:
+    """The writer would read the file at the mirror, and append to a shorter one at the source."""
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site, AsyncExitStack() as writers:
+            log = await open_file(await connect(site, writers), b"log")
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            await store(log, 0, b"lost")
+            create_mirror_data(site, tmp_path / "mirror")
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
+        mirror = await servers.enter_async_context(bucket.served(tmp_path / "mirror"))
+        with capture_logs() as logs:
+            assert await refusal(open_file(await connect(mirror, clients), b"other")) == errno.EROFS
+        assert "the source has lost changes that this mirror has" in str(logs)
+
+
+async def test_a_mount_that_was_idle_since_the_fork_keeps_its_session(tmp_path: Path, bucket: Bucket) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            idle, busy = await connect(site, clients), await connect(site, clients)
+            await store(file := await open_file(idle, b"file"), 0, b"kept")
+            session = idle.meta.session_id
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            await open_file(busy, b"lost")  # the idle mount gets an invalidation
+        await until(lambda: not idle.meta.connected)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await store(file, 4, b"more")
+        assert idle.meta.session_id == session
 
 
 async def test_a_normal_reconnect_is_not_mistaken_for_a_rollback(tmp_path: Path, bucket: Bucket) -> None:

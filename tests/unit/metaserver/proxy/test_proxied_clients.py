@@ -12,7 +12,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from keelfs.client.attr import Attr
 from keelfs.client.session import cache_lease, dialer, placement, receiver, redial
 from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
@@ -390,20 +389,15 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
 async def test_a_failover_is_not_mistaken_for_a_rollback(site: Site, is_proxied: bool) -> None:
     proxy, successor = site.followers
     async with client(site, proxy, proxy.listen if is_proxied else "leader") as meta:
-        session, seen_files = meta.session_id, []
-        meta.events.seen_files.subscribe(lambda: seen_files)
+        session = meta.session_id
 
         async def see_new_file(name: bytes) -> None:
             name += b"%d" % is_proxied  # the cases share a volume
-            attr = Attr((await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
-            seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
+            await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))
 
         await see_new_file(b"before")
-        first_attachment = meta.attachment
         await site.transfer_leadership(successor)
         await see_new_file(b"after")
-        if is_proxied:  # as if the mount had read that file while it waited for its turn to reattach
-            meta.attachment = first_attachment
         former = meta.attachment
         meta.connector.reconnect("for the test")
         await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
@@ -423,17 +417,15 @@ async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(si
         return proxied or await open_session(*arguments)
 
     async with client(site, proxy, proxy.listen) as meta:
-        session, seen_files = meta.session_id, []
-        meta.events.seen_files.subscribe(lambda: seen_files)
+        session = meta.session_id
 
-        async def see_new_file() -> None:
-            name = f"{delayed}{len(seen_files)}".encode()  # the cases share a volume
-            attr = Attr((await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name, mode=0o100644)))).attr)
-            seen_files.append(pb.SeenFile(ino=attr.ino, version=attr.version))
+        async def see_new_file(name: str) -> None:
+            name += delayed  # the cases share a volume
+            await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=name.encode(), mode=0o100644)))
 
         rollbacks = []
         meta.events.gone_back.subscribe(lambda: rollbacks.append(True))
-        await see_new_file()
+        await see_new_file("before")
         monkeypatch.setattr(proxied_sessions.ProxiedSessions, "open", open_slowly)
         meta.connector.reconnect("for the test")
         await until(is_waiting.is_set, "the attach")
@@ -442,7 +434,7 @@ async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(si
             await until(lambda successor=successor: successor.leads, "the next leader")
         assert not meta.connected
         may_continue.set()
-        await see_new_file()
+        await see_new_file("after")
         former = meta.attachment
         meta.connector.reconnect("for the test")
         await until(lambda: meta.attachment is not former and meta.connected, "a new stream")

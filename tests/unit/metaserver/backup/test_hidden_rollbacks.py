@@ -1,0 +1,182 @@
+"""Rollbacks whose traces are gone by the time that a writer reconnects (invariant H2).
+
+The writer has only read the lost data. Before it returns, others change the file and the servers restart. 0.4.0 let it write
+on, which left zeros in the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import errno
+import os
+import shutil
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from keelfs.api.client import Client
+from keelfs.api.file_handle import FileHandle
+from keelfs.api.options import config_of
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.contexts import TlsFiles
+from tests.kit.client.kernel_calls import refusal
+from tests.kit.servers.disk_images import clone_disk
+from tests.kit.servers.mirrored import create_mirror_data, promote
+from tests.kit.servers.stream_peer import Harness, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.fuseclient.takeover.test_waking import worker
+from tests.unit.metaserver.api_files import ROOT, connect, open_file, store
+from tests.unit.metaserver.archived import Bucket
+from tests.unit.metaserver.backup.test_surviving_clients import delay_return
+from tests.unit.metaserver.raft_nodes import Node, grown_cluster
+
+
+class Hidden(enum.Enum):
+    BY_A_FURTHER_RESTART = enum.auto()
+    BY_THE_END_OF_THE_SESSION = enum.auto()
+    AFTER_A_FORCED_PROMOTION = enum.auto()
+
+
+each_way = pytest.mark.parametrize("hidden", Hidden, ids=lambda hidden: hidden.name.lower())
+
+
+async def fork(site: Harness, data: Path, target: Path, hidden: Hidden) -> None:
+    if hidden is Hidden.AFTER_A_FORCED_PROMOTION:
+        create_mirror_data(site, target)
+        return
+    async with site.server.resources.pressure.paused():
+        clone_disk(data, target)
+
+
+async def take_another_course(site: Harness, hidden: Hidden, session_id: int) -> None:
+    if hidden is Hidden.AFTER_A_FORCED_PROMOTION:
+        await promote(site, force=True)
+    if hidden is Hidden.BY_THE_END_OF_THE_SESSION:
+        sessions = site.server.leader_state.sessions
+        session = sessions.get(session_id)
+        session.fenced = True
+        await sessions.close(session, expired=True)
+
+
+async def overwrite(client: Client) -> None:
+    file = await open_file(client, b"file")
+    for _ in range(20):  # more entries than were lost
+        await store(file, 0, b"n")
+
+
+async def read_for_writing(client: Client, ino: int) -> FileHandle:
+    file = FileHandle(client.files, ino, (await client.files.io.open(ino, os.O_RDWR, ROOT)).fh)
+    assert await file.read(0, 99) == b"lost"
+    return file
+
+
+@each_way
+async def test_a_writer_learns_of_the_loss(tmp_path: Path, bucket: Bucket, hidden: Hidden) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(old) as site:
+            ino = ino_of(await (await site.peer()).create(b"file"))
+            client = await connect(site, clients)
+            await fork(site, old, new, hidden)
+            async with AsyncExitStack() as writers:
+                await store(await open_file(await connect(site, writers), b"file"), 0, b"lost")
+            file = await read_for_writing(client, ino)
+            may_return, session_id = delay_return(client), client.meta.session_id
+        await until(lambda: not client.meta.connected)
+        async with bucket.served(new) as other_site, AsyncExitStack() as others:
+            await take_another_course(other_site, hidden, session_id)
+            for record in bucket.path.rglob("owner") if hidden is Hidden.AFTER_A_FORCED_PROMOTION else ():
+                record.unlink()  # `keelfs mirror promote` would rewrite it
+            await overwrite(await connect(other_site, others))
+        await servers.enter_async_context(bucket.served(new, listen=site.listen))
+        may_return.set()
+        await until(lambda: client.meta.connected)
+        assert await refusal(store(file, 4, b"more")) == errno.EIO
+        await store(await open_file(client, b"file"), 1, b"ew")
+        assert await file.read(0, 99) == b"new"
+
+
+async def connect_at(node: Node, stack: AsyncExitStack) -> Client:
+    files = TlsFiles.of(node.data.with_name("certs"), "admin")
+    options = {"tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key, "cache_size": 0, "prefer_node": node.listen}
+    config = await asyncio.to_thread(config_of, f"keel://{node.listen}/data", options)
+    stack.push_async_callback((client := await Client.start(config)).close)
+    return client
+
+
+async def start_all(nodes: list[Node]) -> Node:
+    """Start the nodes, and return their leader."""
+    for node in nodes:
+        await node.start()
+    return await until(lambda: next((node for node in nodes if node.leads), None), "a leader")
+
+
+async def stop_all(nodes: list[Node]) -> None:
+    for node in nodes:
+        await node.stop()
+
+
+@pytest.mark.full
+@each_way
+async def test_a_writer_at_a_proxy_learns_of_the_loss(tmp_path: Path, hidden: Hidden) -> None:
+    async with grown_cluster(tmp_path) as nodes, AsyncExitStack() as clients:
+        leader, proxy, _ = nodes
+        (tmp_path / "objects").mkdir()
+        await leader.harness.make_volume("data", store=(tmp_path / "objects").as_uri())
+        async with AsyncExitStack() as writers:
+            writer = await connect_at(leader, writers)
+            lost = await open_file(writer, b"file")
+            await until(lambda: proxy.server.store.index_applied == leader.server.store.index_applied, "the proxy's state")
+            client = await connect_at(proxy, clients)
+            forked = [proxy] if hidden is Hidden.AFTER_A_FORCED_PROMOTION else nodes
+            for node in forked:
+                source = leader if hidden is Hidden.AFTER_A_FORCED_PROMOTION else node
+                await fork(source.harness, node.data, node.data.with_suffix(".fork"), hidden)
+            await store(lost, 0, b"lost")
+        await until(lambda: client.meta.dialer.is_proxied, "the move to the proxy")
+        file = await read_for_writing(client, lost.ino)
+        may_return, session_id = delay_return(client), client.meta.session_id
+        await stop_all(nodes)
+        for node in forked:
+            shutil.rmtree(node.data)
+            node.data.with_suffix(".fork").rename(node.data)
+        if hidden is Hidden.AFTER_A_FORCED_PROMOTION:
+            await (leader := proxy).start()
+        else:
+            leader = await start_all(forked)
+        await take_another_course(leader.harness, hidden, session_id)
+        async with AsyncExitStack() as others:
+            await overwrite(await connect_at(leader, others))
+        await stop_all(forked)
+        await start_all(forked)
+        may_return.set()
+        await until(lambda: client.meta.connected)
+        assert await refusal(store(file, 4, b"more")) == errno.EIO
+
+
+@each_way
+async def test_a_writer_learns_of_the_loss_after_a_takeover(tmp_path: Path, hidden: Hidden) -> None:
+    old, new, writing = tmp_path / "old", tmp_path / "new", 0x202
+    async with serving(old) as site, worker(tmp_path, site, continues=False) as (records, first):
+        peer = await site.peer()
+        ino = ino_of(await peer.create(b"file"))
+        await first.attach()
+        await fork(site, old, new, hidden)
+        assert not (await peer.create(b"lost")).errno
+        await first.meta.read(pb.Request(lookup=pb.Lookup(parent=first.meta.root, name=b"lost")))
+        records.opened(ino, writing, 0)
+        session_id = first.session.id
+    async with serving(new, volume=False) as site:
+        await take_another_course(site, hidden, session_id)
+        peer = await site.peer()
+        for number in range(20):
+            assert not (await peer.create(b"%d" % number)).errno
+    async with serving(new, volume=False) as site:
+        for expected in ([True], []):  # the loss is reported once, however many workers follow
+            async with worker(tmp_path, site, continues=True, is_on_trial=False) as (records, successor):
+                rollbacks: list[bool] = []
+                successor.meta.events.gone_back.subscribe(lambda rollbacks=rollbacks: rollbacks.append(True))
+                await successor.attach()
+                assert (rollbacks, writing in records.handles) == (expected, False)
