@@ -591,7 +591,7 @@ class Record(_message.Message):
 
     @_builtins.property
     def parents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Like `numbers`, the directory of each item's inode, or 0 if it has none or several."""
+        """Like `numbers`, the directory of each item's inode, or 0 if it has none or several. Empty if all are 0."""
 
     @_builtins.property
     def mirrored(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:

@@ -659,11 +659,20 @@ class AsyncVolume:
         """
         with OsErrors(path):
             paths = await self._paths()
-            resolved = await paths.place(path, follow=True)
-            if after is None:
-                await paths.require(resolved._replace(needs_directory=True).existing(), os.R_OK)
+            existing, missing = encoded(path), list[bytes]()
+            while True:
+                try:
+                    resolved = await paths.place(existing, follow=True)
+                    await paths.require(resolved._replace(needs_directory=True).existing(), os.R_OK)
+                    break
+                except FsError as error:
+                    # The cursor names the directory, so its old path need not exist any more.
+                    parent, name = os.path.split(existing.rstrip(b"/"))
+                    if after is None or error.errno not in (errno.ENOENT, errno.ENOTDIR) or name in (b"", *DOTS):
+                        raise
+                    existing, missing = parent or b"/", [name, *missing]
             await paths.files.syncfs()
-            all_components = resolved.way if resolved.name in DOTS else [*resolved.way, resolved.name]
+            all_components = [*resolved.way, *([] if resolved.name in DOTS else [resolved.name]), *missing]
             top, components = await paths.last_volume(all_components)
             url = (await paths.files.volumes.reach(top))[1].meta.url
             path_in_volume = b"/".join(filter(None, [url.subdir, *components]))

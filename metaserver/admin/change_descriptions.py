@@ -155,8 +155,8 @@ class Describer:
         ino = number if _is_about_inode(op) else 0
         trail, new_trail = await self._trails(kind, op, ino or _inode_of(op), moment, failed=failed)
         below = change_filter.below
-        if below and ino and not getattr(op, "parent", 0) and item_index < len(logged.outcome.parents):
-            parent = logged.outcome.parents[item_index]
+        if below and ino and not getattr(op, "parent", 0):
+            parent = logged.outcome.parents[item_index] if item_index < len(logged.outcome.parents) else 0
             if ino == getattr(op, "ino2", 0):
                 new_trail = await self._corrected(new_trail, ino, parent, moment)
             else:

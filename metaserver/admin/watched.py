@@ -50,7 +50,7 @@ class Watched:
         return Cursor(volume=self.volume, directory=self.directory, request=request, moves=self.move.moves)
 
     def absence(self) -> str:
-        """Say that the watched volume or directory is gone, or return "" if it is not. Raises Denied, FsError."""
+        """Say that the watched volume or directory is gone, or return "" if it is not. Raises Denied."""
         if not self.volume:
             return ""
         try:
@@ -75,7 +75,10 @@ class Watched:
     def _is_granted(self, inode: Inode) -> bool:
         if self.tenant is None or self.scope is None:
             return True
-        scope = self.tenant.scope_of(self.name, self.path)
+        try:
+            scope = self.tenant.scope_of(self.name, self.path)
+        except FsError:
+            return False
         return scope.subtree.top == self.scope.subtree.top and scope.subtree.contains(inode) and _may_watch(scope, inode)
 
 

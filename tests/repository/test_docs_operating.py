@@ -25,6 +25,7 @@ from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror,
 from keelfs.cli.commands.bench import Measurement
 from keelfs.cli.commands.cluster import verify
 from keelfs.cli.commands.observe import requests
+from keelfs.cli.commands.watch import range_as_json
 from keelfs.cli.main import make_app
 from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
 from keelfs.config.settings import DEFAULTS, Settings
@@ -217,7 +218,7 @@ def test_client_bench_json_matches_the_reference() -> None:
 
 
 def test_changelog_json_matches_the_reference() -> None:
-    assert sorted(documented("### keelfs watch --range --json")) == sorted(fields_of(changelog_pb2.StatReply()))
+    assert sorted(documented("### keelfs watch --range --json")) == sorted(range_as_json(changelog_pb2.StatReply()))
     text = (Path(__file__).resolve().parents[2] / "docs" / "reference/changelog.md").read_text()
     rows = tables(text.split("\n## One change\n", 1)[1])[0]
     assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())

@@ -12,9 +12,16 @@ from hypothesis import strategies as st
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.cluster.history import Position
+from keelfs.protocol import cursors
+from keelfs.protocol.cursors import Cursor, EpochEnd
 from keelfs.protos import changelog_pb2
 from keelfs.rpc import changes
-from keelfs.rpc.changes import Changes, Position
+from keelfs.rpc.changes import BEGINNING, Changes
+
+
+def cursor_after(index: int, item: int) -> str:
+    return cursors.encode(Cursor(Position(index, 7), item + 1))
 
 
 class Node:
@@ -33,29 +40,27 @@ class Node:
         """Do nothing, because the fake has no journals to flush."""
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        """Yield messages as the service does: whole records, with the position after the last record."""
-        if request.digest:
-            assert request.digest == b"%d" % request.after
+        """Yield messages as the service does, which may end in the middle of an entry."""
         messages_left = next(self.breaks, None)
         has_sent = False
-        records = [(index, list(items)) for index, items in itertools.groupby(self.all, lambda position: position[0])]
-        pending = [record for record in records if record[0] > request.after]
+        cursor = cursors.decode(request.cursor)
+        pending = [(index, item) for index, item in self.all if (index, item) >= (cursor.position.count, cursor.item)]
         for start in range(0, len(pending), self.per_message):
             if messages_left == 0:
                 # A TLS connection that breaks in mid-stream is reported as DENIED.
                 raise ClientError("gone", exit_code=ExitCode.DENIED if has_sent else ExitCode.UNAVAILABLE)
             messages_left = None if messages_left is None else messages_left - 1
             part = pending[start : start + self.per_message]
-            changes = [changelog_pb2.Change(index=index, item=item) for _, items in part for index, item in items]
+            changes = [changelog_pb2.Change(index=index, item=item, cursor=cursor_after(index, item)) for index, item in part]
             has_sent = True
-            yield changelog_pb2.Changes(changes=changes, index=part[-1][0], digest=b"%d" % part[-1][0])
+            yield changelog_pb2.Changes(changes=changes, cursor=changes[-1].cursor)
 
     def close(self) -> None:
         self.closed = True
 
 
 def stream(node: Any, **options: Any) -> Changes:
-    return Changes(node, **({"after": Position(0), "once": True} | options))
+    return Changes(node, **({"after": BEGINNING, "once": True} | options))
 
 
 @pytest.mark.full
@@ -75,11 +80,11 @@ def test_a_changelog_reader_gets_each_change_exactly_once_across_interruptions(
         positions = []
         with stream(node) as first:
             for change in itertools.islice(first, restart):
-                positions.append(tuple(change.position))
-                assert first.position == change.position
-            saved_position = str(first.position)
+                positions.append((change.index, change.item))
+                assert first.cursor == change.cursor
+            saved = first.cursor
         assert node.closed
-        positions += [tuple(change.position) for change in stream(node, after=Position.parse(saved_position))]
+        positions += [(change.index, change.item) for change in stream(node, after=saved)]
         assert positions == node.all
 
 
@@ -101,12 +106,25 @@ def test_a_permanent_error_is_not_retried() -> None:
         next(stream(Trimmed([], [], 1)))
 
 
-@pytest.mark.parametrize("text", ["", "x", "1.", ".1", "1.2.3", "-1", "1" * 30])
-def test_invalid_positions_are_rejected(text: str) -> None:
-    with pytest.raises(ClientError, match="not a position"):
-        Position.parse(text)
+def test_a_node_that_accepts_a_stream_and_ends_it_does_not_keep_the_reader_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    class CutOff(Node):
+        def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
+            yield changelog_pb2.Changes(cursor=request.cursor)
+            raise ClientError("behind", exit_code=ExitCode.UNAVAILABLE)
+
+    monkeypatch.setattr(changes, "_RETRY_DELAY_S", 0.01)
+    with pytest.raises(ClientError, match="behind"):
+        next(stream(CutOff([], [], 1), patience_s=0.05))
 
 
-def test_positions_round_trip_through_text_and_are_ordered() -> None:
-    assert [str(Position.parse(text)) for text in ("4711", "4711.3")] == ["4711", "4711.3"]
-    assert Position.parse("4711.3") < Position.parse("4711") < Position.parse("4712.0")
+@pytest.mark.parametrize("text", ["", "x", "4711", "4711.3", "-1", "A" * 300, "é", cursor_after(5, 5)[:-1]])
+def test_invalid_cursors_are_rejected(text: str) -> None:
+    with pytest.raises(ClientError, match="not a cursor"):
+        stream(Node([], [], 1), after=text)
+
+
+def test_cursors_round_trip_through_text() -> None:
+    largest = 2**64 - 1
+    earlier = (EpochEnd(2**32 - 1, largest),) * cursors.EARLIER_MAX
+    cursor = Cursor(Position(largest, largest), largest, largest, b"12345678", 2**32 - 1, largest, 65535, largest, earlier)
+    assert cursors.decode(cursors.encode(cursor)) == cursor

@@ -72,9 +72,13 @@ def _path_text(volume: str, path: bytes) -> str:
     return f"{volume}:{plain(os.fsdecode(path))}"
 
 
+def range_as_json(reply: changelog_pb2.StatReply) -> dict[str, object]:
+    return {name: value for name, value in fields_of(reply).items() if name != "up_to_date"}
+
+
 def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     if as_json:
-        emit_json({name: value for name, value in fields_of(reply).items() if name != "up_to_date"})
+        emit_json(range_as_json(reply))
         return
     retention = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
     emit_fields(

@@ -257,7 +257,7 @@ def test_a_quota_can_be_set_read_enforced_and_removed(volume: keelfs.Volume) -> 
     wait_for(lambda: volume.quota("d") == Quota(0, 0, 0), "the quota to be gone")
 
 
-def test_a_watch_starts_immediately_and_can_resume_from_a_position(volume: keelfs.Volume, here: Path) -> None:
+def test_a_watch_starts_immediately_and_can_resume_from_a_cursor(volume: keelfs.Volume, here: Path) -> None:
     volume.makedirs("d/before")
     volume.symlink("d", "link")
     with volume.watch("link") as changes:
@@ -273,6 +273,12 @@ def test_a_watch_starts_immediately_and_can_resume_from_a_position(volume: keelf
     ]
     with volume.watch("d", after=first.cursor) as changes:
         assert next(changes) == second
+    with volume.watch("d/before") as changes:
+        volume.rename("d", "e")
+        renamed = next(changes)
+    volume.mkdir("e/before/new")
+    with volume.watch("d/before", after=renamed.cursor) as changes:
+        assert next(changes).path == "/e/before/new"
 
 
 def test_a_read_only_volume_object_refuses_all_changes(volume: keelfs.Volume) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from keelfs.admin.dump import dump_file
 from keelfs.rpc.admin_client import AdminClient
-from keelfs.rpc.changes import Changes, Position
+from keelfs.rpc.changes import BEGINNING, Changes
 from tests.kit.real.cluster import VOLUME, Cluster
 
 pytestmark = pytest.mark.full
@@ -32,7 +32,7 @@ def test_a_followers_changelog_and_dump_include_a_mounts_latest_changes(cluster:
     (top := cluster.mountpoint / "top").mkdir()
     with cluster.admin(next(name for name in cluster.nodes if name != leader)) as client:
         for number in range(5):  # repeated, because the journal may arrive in time by chance
-            start = Position(client.changelog_stat().last)
+            start = client.changelog_stat().cursor
             (top / f"logged{number}").mkdir()
             changes = Changes(client, volume=VOLUME, after=start, once=True)
             assert b"/top/logged%d" % number in [change.path for change in changes]
@@ -48,7 +48,7 @@ def test_a_changelog_reader_survives_the_loss_of_nodes(cluster: Cluster) -> None
     created_paths: list[bytes | None] = []
 
     def follow() -> None:
-        with Changes(client, volume=VOLUME, after=Position(0), done=True) as changes:
+        with Changes(client, volume=VOLUME, after=BEGINNING, done=True) as changes:
             for change in changes:
                 if change.op == "create":
                     created_paths.append(change.path)

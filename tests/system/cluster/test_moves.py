@@ -183,11 +183,11 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
         changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, from_now=True))
-        next(changes)
+        cursor = next(changes).cursor
         move(cluster, 2)
         with pytest.raises(ClientError, match="has moved to another Raft group"):
             list(changes)
-        assert "positions are not valid" in cluster.keelfs("watch", cluster.url, "--after", 1, check=False).stderr
+        assert "lacks its earlier changes" in cluster.keelfs("watch", cluster.url, "--after", cursor, check=False).stderr
         (mount / "new").mkdir()
         assert f"{VOLUME}:/new" in cluster.keelfs("watch", cluster.url, "--history").stdout
 

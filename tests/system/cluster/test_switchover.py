@@ -77,7 +77,7 @@ def test_a_failback_copies_only_missing_blocks_and_keeps_backups_working(home: P
         at_west = blocks(west)
         assert switch_to(east)["epoch"] == switch_to(east)["epoch"] == 2
         assert "[error" not in east.log("n1") + west.log("n1")
-        assert "omits the time when this cluster was a mirror" in keelfs("watch", "--history", east.url).stderr
+        assert not keelfs("watch", "--history", east.url).stderr, "the history is complete"
         assert before <= blocks(east)
         assert len(blocks(east) - before) == len(DATA) // BLOCK
         assert blocks(west) == at_west

@@ -223,11 +223,11 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
         results.append(change_search.search(client, change_search.ChangeQuery("", b"", text, results[-1].older), clock))
         assert clock.now_s - began_s < 1.5
     expected = [(change.index, change.item) for entry in log for change in entry if text in change.op]
-    assert [change.position for page in results for change in page.changes] == expected[::-1]
+    assert [(change.index, change.item) for page in results for change in page.changes] == expected[::-1]
 
 
 @pytest.mark.parametrize("gap_index", [None, 1, 100], ids=["no gap", "oldest window", "newest window"])
-def test_the_changelog_page_says_when_changes_from_a_mirror_period_are_missing(gap_index):
+def test_the_changelog_page_says_when_changes_may_be_missing(gap_index):
     def watch(request):
         yield changelog_pb2.Changes(index=request.after)
         for index in range(request.after + 1, request.until + 1):
@@ -238,7 +238,7 @@ def test_the_changelog_page_says_when_changes_from_a_mirror_period_are_missing(g
     visit = SimpleNamespace(query=FormFields(b""), tops=lambda _: [b""], login=SimpleNamespace(name=""), missing=())
     template = rendering.environment().get_template("changelog.html")
     page = template.render(visit=visit, title="", menu=(), live=False, stale="", names=["main"], volume="main", results=results)
-    assert ("when this cluster was a mirror are missing" in page) == (gap_index is not None)
+    assert ("may be missing" in page) == (gap_index is not None)
 
 
 def test_dashboard_logins_expire_and_are_limited_per_identity():

@@ -356,7 +356,7 @@ async def test_long_paths_that_are_not_utf8_fit_the_default_message_size_of_grpc
             pages = admin_pb2_grpc.AdminStub(opened).ListQuotas(admin_pb2.ListQuotasRequest(volume="vol"))
             assert sorted([quota.number async for page in pages for quota in page.quotas]) == sorted(inodes)
             return
-        request = changelog_pb2.WatchRequest(after=after, once=True, effective_only=True)
+        request = changelog_pb2.WatchRequest(after=after, until=2**62, once=True, effective_only=True)
         pages = [page async for page in changelog_pb2_grpc.ChangelogStub(opened).Watch(request)]
         assert [change.inode for page in pages for change in page.changes] == inodes
         assert any(change.index > page.index for page in pages for change in page.changes), "no entry was split"

@@ -42,7 +42,7 @@ async function call(service, method, request) {
 
 async function main() {
   const volume = "main";
-  const { indexApplied } = await call("changelog", "Stat", { volume });
+  const { cursor } = await call("changelog", "Stat", { volume });
   const { inode } = (await call("meta", "MkDir", { volume, path, mode: "700", requestId: randomUUID() })).attributes;
   const entries = [
     { tag: "OWNER", permissions: "rwx" },
@@ -55,7 +55,7 @@ async function main() {
   }
   await call("admin", "SetQuota", { account: { volume, path }, bytes: 100 * 2 ** 30 });
 
-  const stream = nodes[0].changelog.Watch({ volume, path, after: indexApplied, effectiveOnly: true });
+  const stream = nodes[0].changelog.Watch({ volume, path, cursor, effectiveOnly: true });
   for await (const { changes = [] } of stream) {
     for (const change of changes) {
       console.log(change.identity, change.op, change.path);

@@ -11,12 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
-from keelfs.core import reads
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
+from keelfs.core import machine, reads
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.stepwise import Application
 from keelfs.protos import meta_pb2, raft_pb2
 from tests.kit.servers.faulty_disk import FaultyDisk
 
@@ -252,6 +253,24 @@ async def test_a_subtree_filter_follows_its_directory_through_renames() -> None:
     ]
 
 
+async def test_paths_are_right_while_an_entry_that_moves_a_directory_is_half_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = LoggedState()
+    root = state.volume.root
+    watched = state.change(mkdir=meta_pb2.MkDir(parent=root, name=b"watched")).inode.ino
+    leaving = state.change(mkdir=meta_pb2.MkDir(parent=watched, name=b"leaving")).inode.ino
+    start = state.index
+    state.change(mkdir=meta_pb2.MkDir(parent=leaving, name=b"early"))
+
+    def pause_after_one_item(work: Application) -> bool:
+        work.results.append(next(iter(machine.steps(state.store, work.entry))))
+        return False
+
+    monkeypatch.setattr(Application, "advance", pause_after_one_item)
+    state.apply_batch([meta_pb2.Request(rename=meta_pb2.Rename(parent=watched, name=b"leaving", parent2=root, name2=b"left"))])
+    assert state.path(leaving) == b"/left"
+    assert [change.path for change in await state.read_changes(start, below=watched)] == ["/watched/leaving/early"]
+
+
 async def test_operations_that_changed_nothing_are_marked() -> None:
     state = LoggedState()
     root = state.volume.root
@@ -314,6 +333,10 @@ async def test_every_operation_can_be_described(kind: str) -> None:
         item.session = state.session
         payload = raft_pb2.LogEntry(items=[item]).SerializeToString()
         record = changelog_pb2.Record(index=9, payload=payload, errnos=[0], numbers=[0])
+        if kind == "mirror_record":  # without the results of the source's entry
+            with pytest.raises(Undescribed):
+                await anext(describer.changes(record))
+            continue
         [change] = [event async for event in describer.changes(record)]
         assert change.op == (field.name.replace("create_file", "create") if field else kind)
         assert [event.op async for event in filtered_describer.changes(record)] == [change.op] * (change.op not in HOUSEKEEPING)

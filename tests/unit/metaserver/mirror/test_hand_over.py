@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from contextlib import closing, suppress
+from contextlib import closing
 
 import grpc
 import pytest
@@ -18,7 +18,7 @@ from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
-from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from keelfs.protos import changelog_pb2, meta_pb2
 from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote, sites, state_of
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -250,21 +250,3 @@ async def test_an_unsafe_switchover_is_refused_without_fencing_the_source(tmp_pa
         with pytest.raises(grpc.aio.AioRpcError, match=message):
             await hand_over(east, west)
         assert succession.fence(east.server.store) is None
-
-
-async def test_a_changelog_watch_fails_after_a_failback_instead_of_skipping_changes(tmp_path):
-    async with sites(tmp_path, "west") as (east, west), grpc.aio.insecure_channel(east.admin) as channel:
-        watch = changelog_pb2_grpc.ChangelogStub(channel).Watch
-        running = watch(changelog_pb2.WatchRequest(volume="vol", from_now=True), timeout=60)
-        start = await running.read()
-        for old, new, old_store, new_store in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
-            await report_copied(new, new_store)
-            await hand_over(old, new, old_store)
-            await equal(new, old)
-            await new.server.leader_state.writes.call(ops.SetVolume(1, '{"far_store": ""}'))
-        resumed = watch(changelog_pb2.WatchRequest(volume="vol", after=start.index, digest=start.digest), timeout=60)
-        for call in (running, resumed):
-            with suppress(grpc.aio.AioRpcError):
-                while await call.read() is not grpc.aio.EOF:
-                    pass
-            assert await call.code() is grpc.StatusCode.OUT_OF_RANGE

@@ -533,7 +533,7 @@ async def test_a_promoted_mirrors_changelog_does_not_mark_new_changes_as_unchang
         await peer.create(b"new")
         async with channel(copy.admin, copy.credentials) as grpc_channel, asyncio.timeout(60):
             stub = changelog_pb2_grpc.ChangelogStub(grpc_channel)
-            request = changelog_pb2.WatchRequest(volume="vol", after=after, once=True)
+            request = changelog_pb2.WatchRequest(volume="vol", after=after, until=2**62, once=True)
             unchanged = [change.unchanged async for batch in stub.Watch(request) for change in batch.changes]
         assert unchanged
         assert not any(unchanged)
