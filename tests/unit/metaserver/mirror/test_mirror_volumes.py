@@ -13,8 +13,8 @@ from keelfs.admin.node import node_directory
 from keelfs.base.errors import ClientError
 from keelfs.core import keys, reads
 from keelfs.core.cluster import positions, succession
-from keelfs.metaserver.errors import ServerError
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.store.errors import StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import changelog_pb2
 from tests.kit.servers.mirrored import create_mirror_data, mirror_stub
@@ -41,7 +41,7 @@ async def test_the_directory_of_an_old_partial_mirror_is_refused_and_its_state_i
         store.mark_applied(store.index_applied)
         store.checkpoint()
     before = (away / "state/data.mdb").read_bytes()
-    with pytest.raises(ServerError, match=message):
+    with pytest.raises(StoreVersion, match=message):
         async with serving(away, volume=False):
             pass
     for offline_tool in (node_directory.mirror_source, node_directory.recover_alone, StoppedNode):
