@@ -92,7 +92,7 @@ class RecordedChanges:
 
     def load_session(self, record: SlotRecord) -> None:
         self._drop_session()
-        self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
+        self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head)[:4], self._slots.data(record.slot)))
         self._session_slot = record.slot
 
     def load(self, records: list[SlotRecord]) -> None:
@@ -136,7 +136,9 @@ class RecordedChanges:
         """Record the session, and reserve further seqs beyond its `last_seq`. `self.session.last_seq` is then the limit."""
         session = session._replace(last_seq=session.last_seq + _RESERVED_SEQS)
         # Write the new record before dropping the old one. Otherwise a crash in between would lose the session.
-        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:4]), session.secret)
+        slot = self._slots.put(
+            kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:4], 0), session.secret
+        )
         self._drop_session()
         self.session, self._session_slot = session, slot
 

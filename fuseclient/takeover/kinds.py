@@ -41,9 +41,9 @@ LOSS_NOTE: Final = b"jl"  # a volume's name, or empty for the default; value: 1 
 MOVE_NOTE: Final = b"jm"  # an inode whose rename has failed at a junction; value: the name of the other volume
 URL_NOTE: Final = b"ju"  # nothing; value: the VOLUME/DIRECTORY to which the mount's URL resolves through junctions
 
-# The head has the session's number, an upper bound of its seqs, the volume ID, the root inode, and eight unused bytes.
+# The head has the session's number, an upper bound of its seqs, the volume ID, the root inode, and an unused number.
 # The data is the session's secret.
-SESSION_HEAD: Final = struct.Struct("<QQQQ8x")
+SESSION_HEAD: Final = struct.Struct("<QQQQQ")
 #: The head has the seq (0 if not sent yet), unique, mark and first. For a commit, mark is the order of the last write that it
 #: covers. For a BATCH, first and mark are the orders of its first and last part. The local Response follows if the change was
 #: made under a lease. The data is the Request.

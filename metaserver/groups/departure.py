@@ -110,7 +110,7 @@ class Departure:
         if self._changed is None or not (may_span_volumes or entry.volume == self._volume):
             return
         written_keys = (value if key == DELETED else key for key, value in zip(writes[::2], writes[1::2], strict=True))
-        changed = [key for key in written_keys if key[:1] in move_keys.MOVING]
+        changed = [key for key in written_keys if move_keys.may_move(key)]
         if changed and may_span_volumes:  # a deleted key does not show which volume it belonged to
             self.abort("a repair has changed the metadata meanwhile; repeat the command")
         elif len(self._changed) > _CHANGED_MAX:

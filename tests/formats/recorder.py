@@ -22,7 +22,7 @@ from keelfs.protos import changelog_pb2, meta_pb2
 from keelfs.raft.log.disk import RealDisk
 
 #: An entry writes these keys even if its operation does nothing.
-_BOOKKEEPING = (keys.TIME, keys.RESULT, keys.SESSION_ACKED, keys.CLOCK_STEPS)
+_BOOKKEEPING = (keys.TIME, keys.RESULT, keys.SESSION_ACKED, keys.CLOCK_STEPS, keys.POSITION)
 
 
 class Recorder:
@@ -67,7 +67,8 @@ class Recorder:
     def append(self, item: ops.Item, request: bytes | None, volume: int, refusal: int = 0) -> ops.Result:
         self.now_ns += 10**9
         before = self._contents()
-        payload = log_format.encode_payload(self.now_ns, [(item, request)], volume, wall_ns=self.wall_ns)
+        epoch = 1 + self.state.index_applied // 50  # a few leaderships
+        payload = log_format.encode_payload(self.now_ns, [(item, request)], volume, wall_ns=self.wall_ns, epoch=epoch)
         (result,) = self._applier.apply(self.state.index_applied + 1, 1, payload, None)
         assert result.errno == refusal, f"{item.op} gave {result}"
         assert refusal or self._contents() != before, f"{item.op} changed nothing"

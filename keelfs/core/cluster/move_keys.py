@@ -29,8 +29,14 @@ _STAYING: Final = (keys.VOLUME_NAME, keys.MOVE, keys.QUARANTINE, keys.LOAD)
 _SCANNED: Final = tuple([prefix for prefix in volumes.PREFIXES if prefix not in _STAYING])
 #: The keys of slices. Their volume can only be determined through the chunks that use them.
 OF_SLICES: Final = (keys.INLINE, keys.SLICE_REFS, keys.DIGESTS)
-MOVING: Final = frozenset({*_SCANNED, *OF_SLICES})
+_MOVING: Final = frozenset({*_SCANNED, *OF_SLICES})
+_GROUP_POSITION: Final = keys.position(volumes.CLUSTER)
 _TIME_MAX: Final = (1 << 63) - 1
+
+
+def may_move(key: bytes) -> bool:
+    """Whether a key is of a kind that moves with its volume."""
+    return key[:1] in _MOVING and not key.startswith(_GROUP_POSITION)
 
 
 def scan(txn: ReadTxn, volume: int) -> Iterator[bytes]:

@@ -118,7 +118,7 @@ def _outdated(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
 
 def _remove(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     for key in op.keys:
-        value = txn.get(key) if key[:1] in move_keys.MOVING and key[:1] != keys.VOLUME else None
+        value = txn.get(key) if move_keys.may_move(key) and key[:1] != keys.VOLUME else None
         if value is not None and volumes.of_key(txn, key, value) == op.volume:
             volumes.drop(txn, key, value)
     return move

@@ -128,7 +128,7 @@ def _keys(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     all_keys = (*op.keys, *op.deleted)
     if len(op.keys) != len(op.values) or len(all_keys) > KEYS_MAX:
         raise FsError(errno.EINVAL, f"a batch must have at most {KEYS_MAX} keys, each with a value")
-    if any(key[:1] not in move_keys.MOVING or len(key) > moves.KEY_BYTES_MAX for key in all_keys):
+    if any(not move_keys.may_move(key) or len(key) > moves.KEY_BYTES_MAX for key in all_keys):
         raise FsError(errno.EINVAL, "a batch has a key that does not move with a volume")
     for key in op.deleted:
         if txn.get(marker := keys.received(op.volume) + key) is not None:

@@ -75,7 +75,7 @@ class Group:
             for prefix in b"B K h".split()
         ]
         records |= {key: self.txn.data[key] for key in slice_keys if key in self.txn.data}
-        return {key: value for key, value in records.items() if key[:1] in move_keys.MOVING}
+        return {key: value for key, value in records.items() if move_keys.may_move(key)}
 
     def has(self, name: str) -> bool:
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import AsyncExitStack
+from typing import Any
 
 from keelfs.api.client import Client
 from keelfs.api.file_handle import FileHandle
@@ -29,3 +30,15 @@ async def open_file(client: Client, name: bytes, flags: int = os.O_RDWR) -> File
 async def store(file: FileHandle, offset: int, data: bytes) -> None:
     await file.write(offset, data)
     await file.fsync()
+
+
+def delay_return(client: Client) -> asyncio.Event:
+    """Keep the client from reconnecting until the returned event is set."""
+    may_return, search = asyncio.Event(), client.meta.dialer.search
+
+    async def delayed_search(**options: Any) -> Any:
+        await may_return.wait()
+        return await search(**options)
+
+    client.meta.dialer.search = delayed_search
+    return may_return

@@ -3,40 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from keelfs.client.files.locks import Key
-from keelfs.client.volume_url import VolumeUrl
-from keelfs.fuseclient.takeover.client import WorkerSession
-from keelfs.fuseclient.takeover.records import VolumeRecords, open_records
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 from tests.kit.servers.mirrored import create_mirror_data, promote
-from tests.kit.servers.stream_peer import Harness, serving
+from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
+from tests.unit.fuseclient.takeover.killed_worker import worker
 
 INO, SEEN = 7, 2
-
-
-@contextlib.asynccontextmanager
-async def worker(
-    directory: Path, harness: Harness, *, continues: bool, is_on_trial: bool = True
-) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
-    records = open_records(directory, continues=continues)
-    url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
-    session = WorkerSession(records.top, url, "mount", is_on_trial=continues and is_on_trial)
-    with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
-        yield records.top, session
-        killed.setattr(session.session, "end", lambda error, go_on: None)
-        await asyncio.sleep(0)  # its stream starts
-        killed.setattr(session.meta.receiver, "connected", False)  # so it does not detach
-        killed.setattr(session.session, "may_block_others", False)  # nor try that on a new stream
-        await session.meta.close()
 
 
 @pytest.mark.parametrize("has_answer", [False, True])

@@ -26,10 +26,9 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
-from tests.unit.fuseclient.takeover.test_waking import worker
-from tests.unit.metaserver.api_files import ROOT, connect, open_file, store
+from tests.unit.fuseclient.takeover.killed_worker import worker
+from tests.unit.metaserver.api_files import ROOT, connect, delay_return, open_file, store
 from tests.unit.metaserver.archived import Bucket
-from tests.unit.metaserver.backup.test_surviving_clients import delay_return
 from tests.unit.metaserver.raft_nodes import Node, grown_cluster
 
 
@@ -143,6 +142,7 @@ async def test_a_writer_at_a_proxy_learns_of_the_loss(tmp_path: Path, hidden: Hi
             shutil.rmtree(node.data)
             node.data.with_suffix(".fork").rename(node.data)
         if hidden is Hidden.AFTER_A_FORCED_PROMOTION:
+            proxy.peer = None  # the mirror is a single server, at the proxy's address
             await (leader := proxy).start()
         else:
             leader = await start_all(forked)

@@ -11,7 +11,6 @@ import os
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -28,7 +27,7 @@ from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import create_mirror_data, promote
 from tests.kit.servers.stream_peer import Harness, ino_of
 from tests.kit.waiting import until
-from tests.unit.metaserver.api_files import ROOT, connect, open_file, store
+from tests.unit.metaserver.api_files import ROOT, connect, delay_return, open_file, store
 from tests.unit.metaserver.archived import Bucket, ask, detach, flush
 
 LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
@@ -81,18 +80,6 @@ async def test_after_a_rollback_writers_get_eio_and_leave_no_zero_filled_gaps(
         await store(await open_file(writer, b"table"), 4, b"new")
         assert await witness_file.read(0, 99) == b"keptnew"
         await store(untouched, 4, b"new")
-
-
-def delay_return(client: Client) -> asyncio.Event:
-    """Keep the client from reconnecting until the returned event is set."""
-    may_return, search = asyncio.Event(), client.meta.dialer.search
-
-    async def delayed_search(**options: Any) -> Any:
-        await may_return.wait()
-        return await search(**options)
-
-    client.meta.dialer.search = delayed_search
-    return may_return
 
 
 async def end_session(site: Harness, client: Client) -> None:
