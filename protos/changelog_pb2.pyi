@@ -332,7 +332,7 @@ class StatReply(_message.Message):
     now_ns: _builtins.int
     """The steady time of the node's last entry."""
     readers: _builtins.int
-    """The number of open streams."""
+    """The number of streams that have started."""
     cursor: _builtins.str
     """The cursor after the newest record. Any watch can start there."""
     up_to_date: _builtins.bool

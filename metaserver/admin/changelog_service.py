@@ -57,6 +57,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         self._freshness = Freshness(resources, leadership, self._wake)
         self._readers: list[_Reader] = []
         self._mirrors: list[_Reader] = []
+        self._starting = 0  # the readers that have no starting cursor yet
         self._closed = False
 
     def close(self) -> None:
@@ -83,7 +84,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             keep_ms=int(log.keep_s * 1000),
             first_ns=self._resources.time.shown_ns(log.first_ns),
             now_ns=machine.last_time(self._txn),
-            readers=len(self._readers) + len(self._mirrors),
+            readers=len(self._readers) + len(self._mirrors) - self._starting,
             cursor=Cursors(self._txn, Cursor()).text(Cursor(log.position, 0, log.last.index, log.last.digest)),
             up_to_date=verdict.is_current,
         )
@@ -156,6 +157,12 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         try:
             with self._counted(self._readers, reader):
                 async with contextlib.aclosing(self._watch(request, call)) as messages:
+                    self._starting += 1
+                    try:
+                        first = await anext(messages)
+                    finally:
+                        self._starting -= 1
+                    yield first
                     async for message in messages:
                         yield message
         except AdminError as error:

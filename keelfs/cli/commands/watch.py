@@ -29,7 +29,7 @@ from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
 _GAPS = {
-    Refusal.TRIMMED: "no node that answers has the earlier changes any more",
+    Refusal.TRIMMED: "the nodes that could be asked lack the earlier changes",
     Refusal.MOVED: "it begins where the volume moved to its present Raft group",
 }
 

@@ -245,6 +245,7 @@ async def test_a_mirror_that_lags_waits_for_a_cursor_instead_of_refusing_it(tmp_
             await mkdir(peer, "seen")
             stream = Stream(stub, cursor=(await read(east)).cursor)
             await until(lambda: west.server._feed._readers)
+            assert not (await stub.Stat(changelog_pb2.StatRequest())).readers, "it has not started"
             await mkdir(peer, "next")
         await until(lambda: stream.paths or stream.trailers)
         assert stream.paths == ["/next"]
