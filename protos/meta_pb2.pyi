@@ -445,7 +445,7 @@ class OnBehalf(_message.Message):
     token_id: _builtins.str
     """The ID of its token. The source may learn of a revocation before the mirror does."""
     position: _builtins.bytes
-    """The volume's position at the mirror. A source whose history lacks it refuses, because the client would read lost changes."""
+    """The Raft group's position at the mirror. A source that lacks it refuses, because that mirror can no longer follow it."""
     def __init__(
         self,
         *,

@@ -71,6 +71,7 @@ class ForwardedSessions:
         self._clock = resources.clock
         self._forwarded_sessions: set[ForwardedSession] = set()
         self._stand_ins: set[int] = set()  # local sessions that must reattach when the source is back
+        self._refused_position: history.Position | None = None  # at which the source has found this mirror diverged
         self._is_release_due = False
         self._credentials = self._source.credentials()
 
@@ -160,6 +161,8 @@ class ForwardedSessions:
                     forwarded.session.stream.end(_RENEWED)
 
     def _is_reachable(self) -> bool:
+        if self._refused_position == history.position(self._txn):
+            return False
         return not (self._follower.source_report.trouble if self._is_direct else self._reports.trouble)
 
     def _mirrored_session(self, attach: meta_pb2.Attach, volume: int) -> LiveSession | None:
@@ -181,7 +184,8 @@ class ForwardedSessions:
         client.identity, client.address = permit.caller.identity, permit.caller.address
         client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
         client.token_id = permit.caller.token_id
-        client.position = history.encode(history.position(self._txn, permit.subtree.volume))
+        position = history.position(self._txn)
+        client.position = history.encode(position)
         reason = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
@@ -198,6 +202,7 @@ class ForwardedSessions:
                             reason = str(ended)
                             if ended.end is not None and ended.end.reason == MIRROR_DIVERGED.reason:
                                 _log.warning("a mount can only read", client=attach.client, reason=reason)
+                                self._refused_position = position
                                 return None
                             if ended.end is not None and ended.end.code != End.UNAVAILABLE:
                                 raise AttachRefused(ending_of(ended)) from ended

@@ -23,6 +23,7 @@ from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import expand_shorthand, root_of
+from keelfs.core.volumes import CLUSTER
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
@@ -324,7 +325,7 @@ class Attachments:
                 limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
                 await self._sessions.wake(attach.session, attach.secret, permit, limits)
             session = await self._resume(attach, permit)
-        elif self._has_lost(attach.on_behalf.position, volume.id):
+        elif self._has_lost(attach.on_behalf.position):
             raise AttachRefused(MIRROR_DIVERGED)
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
@@ -355,8 +356,7 @@ class Attachments:
         guard, knows_secret = self._permits.guard(permit, attach.session), False
         with contextlib.suppress(CorruptState):  # `resume` does not need the session's record
             knows_secret = self._knows_secret(attach)
-        volume = permit.subtree.volume
-        has_gone_back = self._has_lost(attach.position, volume) or self._has_lost(attach.on_behalf.position, volume)
+        has_gone_back = self._has_lost(attach.position, permit.subtree.volume) or self._has_lost(attach.on_behalf.position)
         if has_gone_back and not knows_secret:
             raise AttachRefused(_GONE_BACK)  # close nothing, because another client may have the session's number by now
         session = self._sessions.resume(*proof)
@@ -389,8 +389,8 @@ class Attachments:
         self._tables.open_files.attach(session.id, open_inodes)
         return session
 
-    def _has_lost(self, position: bytes, volume: int) -> bool:
-        """Whether this node knows that the volume has lost the changes up to a position that a client or a mirror has."""
+    def _has_lost(self, position: bytes, volume: int = CLUSTER) -> bool:
+        """Whether this node knows that the history of a volume, or of the whole Raft group, lacks a position."""
         if not self._role.has_all_changes:
             return False
         return history.compare(self._resources.store, shown_position.parse(position), volume) is not history.Standing.KNOWN

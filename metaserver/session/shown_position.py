@@ -26,19 +26,20 @@ def parse(raw: bytes) -> Position:
 class ShownPosition:
     """Gives the position for the frames of one stream, whose client has seen `seen`."""
 
-    __slots__ = ("_txn", "_unconfirmed", "_volume")
+    __slots__ = ("_seen", "_txn", "_volume")
 
     def __init__(self, txn: ReadTxn, volume: int, seen: Position) -> None:
         self._txn = txn
         self._volume = volume
-        self._unconfirmed: Position | None = seen
+        self._seen = seen
 
     def __call__(self) -> bytes:
         """Return the volume's encoded position, or nothing while this node's history lacks what the client has seen."""
-        if self._unconfirmed is not None:
-            # A mirror may be cut off from the leader that would report the loss. A higher count from another history would
-            # then replace the only evidence of it.
-            if history.compare(self._txn, self._unconfirmed, self._volume) is not Standing.KNOWN:
-                return b""
-            self._unconfirmed = None
-        return history.encode(history.position(self._txn, self._volume))
+        position = history.position(self._txn, self._volume)
+        is_same_epoch = position.epoch == self._seen.epoch and position.count >= self._seen.count
+        # A mirror or a proxy may be cut off from the leader that would report a loss. A higher count from another history would
+        # then replace the only evidence of it.
+        if not is_same_epoch and history.compare(self._txn, self._seen, self._volume) is not Standing.KNOWN:
+            return b""
+        self._seen = position
+        return history.encode(position)

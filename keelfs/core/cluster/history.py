@@ -13,7 +13,7 @@ Rules
  - A fenced cluster's position stays where its successor's history begins.
  - The Raft group has these keys under the volume CLUSTER. Each volume has them too, for its own entries. They move with it to
    another group, whose count then jumps past the volume's. So the counts of a volume never decrease either (H1).
- - A damaged key counts as missing. The state then disowns positions that it has, which is the safe error. fsck reports it.
+ - A damaged key counts as missing. The state may then disown positions that it has, which is the safe error.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ from unittest.mock import AsyncMock
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
 from keelfs.core.cluster import catalog, move_keys, moves
-from keelfs.core.cluster import history as positions
 from keelfs.core.cluster.catalog import PlaceAction
+from keelfs.core.cluster.history import START, Standing, compare, position
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.data import extents
 from keelfs.core.entry import Entry, Item, Result
@@ -153,7 +153,7 @@ class Cluster:
         self.mirrored_ns: int | None = None
         self.sent: list[tuple[int, Step]] = []  # the network may deliver each again, at any time
         self._handed_over: dict[bytes, bytes] = {}
-        self._shown = [positions.START]  # the positions that the volume's mounts were shown
+        self._shown = [START]  # the positions that the volume's mounts were shown
         for _ in range(steps):
             for load in (self.load, *self.others):
                 load.step()
@@ -260,9 +260,9 @@ class Cluster:
 
     def check(self) -> None:
         owner = self.owner
-        if owner.has("vol") and (position := positions.position(owner.txn, self.volume)) != self._shown[-1]:
-            assert position > self._shown[-1], "the volume's count has decreased (H1)"
-            self._shown.append(position)
+        if owner.has("vol") and (shown := position(owner.txn, self.volume)) != self._shown[-1]:
+            assert shown > self._shown[-1], "the volume's count has decreased (H1)"
+            self._shown.append(shown)
         for group in self.groups.values():
             if moves.may_delete(group.txn, self.volume) and any(
                 deletion.volume == self.volume for deletion in reads.pending_deletions(group.txn)
@@ -284,8 +284,8 @@ class Cluster:
             assert next(group.txn.scan(keys.RECEIVED), None) is None
             assert catalog.home(group.txn, "vol") == owner.number
             assert group is owner or not (group.keys_of(self.volume) or group.txn.get(keys.volume_name("vol")))
-        standings = {positions.compare(owner.txn, position, self.volume) for position in self._shown}
-        assert standings == {positions.Standing.KNOWN}, "a move looks like a rollback (H1)"
+        standings = {compare(owner.txn, shown, self.volume) for shown in self._shown}
+        assert standings == {Standing.KNOWN}, "a move looks like a rollback (H1)"
         for load in (self.load, *self.others):
             load.compare()
             group = load.world.group

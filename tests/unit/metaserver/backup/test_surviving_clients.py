@@ -218,14 +218,17 @@ async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path
 
 
 @pytest.mark.full
-async def test_a_mirror_that_shows_lost_changes_forwards_no_new_writer(tmp_path: Path, bucket: Bucket) -> None:
-    """The writer would read the file at the mirror, and append to a shorter one at the source."""
+@pytest.mark.parametrize("is_same_volume", [True, False])
+async def test_a_mirror_that_has_lost_changes_forwards_no_new_writer(
+    tmp_path: Path, bucket: Bucket, is_same_volume: bool
+) -> None:
+    """The writer would read a file at the mirror, which no longer follows, and append to another version at the source."""
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site, AsyncExitStack() as writers:
             log = await open_file(await connect(site, writers), b"log")
             async with site.server.resources.pressure.paused():
                 clone_disk(tmp_path / "old", tmp_path / "new")
-            await store(log, 0, b"lost")
+            await (store(log, 0, b"lost") if is_same_volume else site.make_volume("lost"))
             create_mirror_data(site, tmp_path / "mirror")
         await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
         mirror = await servers.enter_async_context(bucket.served(tmp_path / "mirror"))
