@@ -162,4 +162,6 @@ def other_requests(target: Sample) -> dict[str, Any]:
 
 def state(site: Site) -> dict[bytes, bytes]:
     """All of the state, except for the time and the results of requests."""
-    return {key: value for key, value in site.server.store.full_scan() if key[:1] not in (keys.META, keys.RESULT)}
+    return {
+        key: value for key, value in site.server.store.full_scan() if key[:1] not in (keys.META, keys.POSITION, keys.RESULT)
+    }

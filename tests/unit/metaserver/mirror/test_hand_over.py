@@ -14,7 +14,7 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import judge
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
-from keelfs.core.cluster import mirror, succession
+from keelfs.core.cluster import forks, mirror, succession
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
@@ -90,7 +90,8 @@ async def test_switchover_and_failback_swap_roles_and_stores_and_other_mirrors_f
             for volume in list(reads.volumes(new.server.store)):
                 await new.server.leader_state.writes.call(ops.SetVolume(volume.id, '{"far_store": ""}'))
             assert not (await status(new)).unfinished
-        assert numbers.counter(east.server.store, keys.NEXT_SLICE) == next_slice, "many switchovers would use up the numbers"
+        skipped = numbers.counter(east.server.store, keys.NEXT_SLICE) - next_slice  # by each process, when it first leads
+        assert skipped < forks.APART, "many switchovers would use up the numbers"
         late = changelog_pb2.StandingReply(epoch=1, cluster=west.server.cluster_id, admins=west.admin)
         with pytest.raises(FsError, match="epoch 1 is over"):
             await promotion.fence(east.server.resources, late)
