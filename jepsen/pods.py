@@ -9,6 +9,7 @@ import atexit
 import functools
 import os
 import runpy
+import stat
 import subprocess
 import sys
 from collections.abc import Callable
@@ -78,6 +79,12 @@ def share(directory: Path) -> None:
     os.chown(directory, -1, TEAM)
     directory.chmod(0o2775)
     subprocess.run(["setfacl", "--default", "--modify", f"group:{TEAM}:rwx", directory], check=True)
+
+
+def closed_directory(path: Path) -> Path | None:
+    """Return a directory on the way into `path` that other users cannot enter, if there is one."""
+    real = path.resolve()
+    return next((step for step in (real, *real.parents) if not step.stat().st_mode & stat.S_IXOTH), None)
 
 
 def become_colleague() -> None:

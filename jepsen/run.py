@@ -38,6 +38,7 @@ from jepsen.mending import heal
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import (
+    AS_ROOT,
     CONSISTENCY,
     IN_FIRST_GROUP,
     MOUNTS,
@@ -118,9 +119,15 @@ def why_unrunnable(plan: Plan) -> str:
         return f"--attached does not work with {'--subdir' if plan.subdir else plan.workload}"
     if needs.raft_groups and plan.groups == 1:
         return f"{plan.nemesis} needs several Raft groups"
+    if plan.workload not in AS_ROOT and (barrier := pods.closed_directory(_scratch())):
+        return f"the programs run as a plain user, who cannot enter {barrier}; set KEELFS_TEST_DIR to a directory outside it"
     return (
         network.why_unavailable() or needs.why_unavailable() or (disk.why_unavailable() if plan.workload in WITH_GROUP else "")
     )
+
+
+def _scratch() -> Path:
+    return Path(os.environ.get("KEELFS_TEST_DIR", "/var/tmp"))
 
 
 def _is_promised(workload: str, nemesis: str) -> bool:
@@ -210,7 +217,7 @@ def run(plan: Plan, results: Path, report: Callable[[str], None], work: Callable
     stamp = datetime.datetime.now(datetime.UTC).strftime("%Y%m%dT%H%M%S")
     folder = results / f"{stamp}-{plan.workload}-{plan.nemesis}-{plan.seed}{'-' if plan.defect else ''}{plan.defect}"
     folder.mkdir(parents=True)
-    home = Path(tempfile.mkdtemp(prefix="jepsen-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
+    home = Path(tempfile.mkdtemp(prefix="jepsen-", dir=_scratch()))
     home.chmod(0o755)  # the colleague walks through it
     janitor = Janitor(home)
     run_log = RunLog()

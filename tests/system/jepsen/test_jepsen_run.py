@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from jepsen.run import Plan, why_unrunnable
 from tests.kit.needs import require
 from tests.kit.waiting import wait_for
 
@@ -20,6 +21,15 @@ pytestmark = pytest.mark.needs("fuse", "network")
 
 def command(home: Path, *words: object) -> Sequence[str]:
     return [sys.executable, "-m", "jepsen", *map(str, words), "--results", str(home / "results")]
+
+
+def test_a_run_refuses_a_directory_that_its_programs_cannot_enter(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: every operation failed with EACCES, which looked like a violation or a planted defect."""
+    (inner := home / "inner").mkdir()
+    monkeypatch.setenv("KEELFS_TEST_DIR", str(inner))
+    assert why_unrunnable(Plan("register")) == ""
+    home.chmod(0o700)
+    assert f"cannot enter {home};" in why_unrunnable(Plan("register"))
 
 
 @pytest.mark.full
