@@ -448,10 +448,14 @@ def appends(place: Place) -> Check:
 
 def write_modes(place: Place) -> Check:
     """Both mounts set O_APPEND after the open, and know their positions under a lock. Without it, they overwrite again."""
-    fds = [place.open(top / "file", os.O_RDWR) for top in (place.here, place.there)]
+    kept_open = place.open(place.file, os.O_RDWR)
     record = b"r" * 5000
 
     def check(place: Place) -> None:
+        with (place.there / "file").open("r+b", buffering=0) as other:  # events may kill the second mount
+            write_in_turn(kept_open, other.fileno())
+
+    def write_in_turn(*fds: int) -> None:
         for fd in fds:
             fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
             fcntl.lockf(fd, fcntl.LOCK_EX, 1, 1 << 40)  # a byte that no other feature locks
