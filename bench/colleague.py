@@ -37,6 +37,8 @@ def share(directory: Path, *, acl: bool = True) -> None:
 def make_directory(path: Path) -> None:
     """Create a directory for the team below a shared one, also on a file system without ACLs."""
     path.mkdir(parents=True, exist_ok=True)
-    mode = path.stat().st_mode
-    if not mode & stat.S_IWGRP:
-        path.chmod(mode | stat.S_IWGRP)
+    status = path.stat()
+    if status.st_gid != TEAM:  # JuiceFS 0.14 ignores the parent's set-group-ID bit
+        os.chown(path, -1, TEAM)
+    if not status.st_mode & stat.S_IWGRP:
+        path.chmod(status.st_mode | stat.S_IWGRP)

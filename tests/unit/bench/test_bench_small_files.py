@@ -17,10 +17,10 @@ def words(chart: Path) -> list[str | None]:
 
 @pytest.mark.full
 def test_the_small_files_benchmark_measures_every_row_and_draws_a_chart(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
+    capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert small_files.main(["--scale=0.01", "--rounds=2"]) == 0
-    output = capsys.readouterr()
+    output = capfd.readouterr()
     assert "bench:" not in output.err
     assert output.out.count("\n| ") == 23
     small_files.draw(output.out, tmp_path / "speed.svg")
