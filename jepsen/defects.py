@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import math
 import os
 import sys
 import time
@@ -17,6 +16,8 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any, Final
+
+from jepsen import eager_leases
 
 SERVER: Final = "server"
 MOUNT: Final = "mount"
@@ -390,11 +391,7 @@ def ignores_claims() -> None:
 
 def leases_for_all_work() -> None:
     """Every mkdir and any four changes earn an exclusive lease, which the mount keeps for 5 to 10 s."""
-    from keelfs.client.lease import bulk_work, demand, held_directories
-
-    patch(bulk_work, BULK_FILES=0)
-    patch(demand, IN_A_ROW_S=math.inf)
-    patch(held_directories, IDLE_S=5.0)
+    eager_leases.lease_after(0)
 
 
 def renames_without_flush() -> None:

@@ -16,11 +16,15 @@ PRODUCT: Final = "product"
 
 
 def patch() -> None:
-    if (files := os.environ.get(FILES_VARIABLE, "0")) == PRODUCT:
-        return
+    if (files := os.environ.get(FILES_VARIABLE, "0")) != PRODUCT:
+        lease_after(int(files))
+
+
+def lease_after(files: int) -> None:
+    """Let this number of files earn a lease, and keep it for 5 to 10 s."""
     from keelfs.client.lease import bulk_work, demand, held_directories
 
-    vars(bulk_work).update(BULK_FILES=int(files))
+    vars(bulk_work).update(BULK_FILES=files)
     # A busy machine must not make a test lose its lease.
     vars(demand).update(IN_A_ROW_S=60.0)
     vars(held_directories).update(IDLE_S=5.0)

@@ -58,10 +58,15 @@ def lock_holder(fd: int) -> int | None:
     return int(text) if text.isdigit() else None
 
 
+def boot_id() -> str:
+    """Return the ID that the kernel has chosen when it started. Raises OSError."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
 def namespace_id() -> int:
     """Return 64 bits that identify our PID namespace among those of all machines, or 0 without /proc."""
     try:
-        name = Path("/proc/sys/kernel/random/boot_id").read_bytes() + os.readlink(b"/proc/self/ns/pid")
+        name = f"{boot_id()}\n{os.readlink('/proc/self/ns/pid')}".encode()
     except OSError:
         return 0
     return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest())

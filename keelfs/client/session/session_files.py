@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.local_files import open_fd
 from keelfs.base.log import get_logger
-from keelfs.base.process_ids import announce, is_announcer_running
+from keelfs.base.process_ids import announce, boot_id, is_announcer_running
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,11 +64,6 @@ class SessionFile(NamedTuple):
             if type(file.session) is int and 0 < file.session < 2**63:
                 return file
         return None
-
-
-def boot_id() -> str:
-    """Return the ID that the kernel has chosen when it started. Raises OSError."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 @functools.cache
