@@ -228,7 +228,7 @@ class Changes:
         return error.exit_code == ExitCode.UNAVAILABLE or (self._has_started and is_connection_refused)
 
     def _request(self) -> changelog_pb2.WatchRequest:
-        request = changelog_pb2.WatchRequest(cursor=self.cursor, from_now=self.cursor is None)
+        request = changelog_pb2.WatchRequest(cursor=self.cursor or "", from_now=self.cursor is None)
         request.MergeFrom(self._base_request)
         return request
 

@@ -41,6 +41,7 @@ EXEMPT = {
         *("metaserver/copy_guard.py:_STATX", "metaserver/data/cache_groups.py", "metaserver/mirror/source_holds.py"),
         *("metaserver/replica/state_reader.py", "metaserver/store/spool.py"),
     ),
+    "readers store these, and tests/unit/test_changes.py has an example": ("keelfs/protocol/cursors.py",),
     "LMDB defines these": ("metaserver/store/page_walk.py",),
     "both orders give the same bytes": (
         *("keelfs/objects/inline.py:_FOOTER:", "keelfs/core/cluster/catalog.py:decode_group:"),

@@ -128,3 +128,9 @@ def test_cursors_round_trip_through_text() -> None:
     earlier = (EpochEnd(2**32 - 1, largest),) * cursors.EARLIER_MAX
     cursor = Cursor(Position(largest, largest), largest, largest, b"12345678", 2**32 - 1, largest, 65535, largest, earlier)
     assert cursors.decode(cursors.encode(cursor)) == cursor
+
+
+def test_a_stored_cursor_keeps_its_meaning() -> None:
+    cursor = Cursor(Position(4711, 0x0102030405060708), 3, 0, b"", 1, 300, 0x0A0B, 2, (EpochEnd(0x11121314, 4000),))
+    text = "AQECAwQFBgcICgvnJAMBrAICABESExSgH2Vc"
+    assert (cursors.encode(cursor), cursors.decode(text)) == (text, cursor)
