@@ -14,6 +14,7 @@ from keelfs.core.errors import FsError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from keelfs.objects.marks import Judge
     from keelfs.objects.object_store import ObjectState
     from keelfs.protos import meta_pb2 as pb
 
@@ -73,6 +74,12 @@ class VolumeObjects(Protocol):
 
     async def owners(self) -> list[pb.StoreOwner | None]:
         """Return the store's ownership records, with None in place of each record that names this volume.
+
+        This also works for volumes with direct data access.
+        """
+
+    async def check_marks(self, judge: Judge) -> bool:
+        """Record the volume's position, and return whether its history has all marks (keelfs/objects/marks.py).
 
         This also works for volumes with direct data access.
         """

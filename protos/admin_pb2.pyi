@@ -2301,6 +2301,7 @@ class Evidence(_message.Message):
     MIRROR_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     RIVAL_FIELD_NUMBER: _builtins.int
+    FORKED_VOLUMES_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2333,6 +2334,10 @@ class Evidence(_message.Message):
     def links(self) -> _containers.MessageMap[_builtins.str, Global___LinkEvidence]:
         """The connections to the other nodes, by name. Only the leader sets this."""
 
+    @_builtins.property
+    def forked_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes whose stores have recorded changes that this cluster lacks. Only the leader sets this."""
+
     def __init__(
         self,
         *,
@@ -2348,10 +2353,11 @@ class Evidence(_message.Message):
         mirror: _changelog_pb2.MirrorStatusReply | None = ...,
         links: _abc.Mapping[_builtins.str, Global___LinkEvidence] | None = ...,
         rival: _builtins.str = ...,
+        forked_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "forked_volumes", b"forked_volumes", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4103,6 +4109,62 @@ class KeptForBackupsReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeptForBackupsReply: _TypeAlias = KeptForBackupsReply  # noqa: Y015
+
+@_typing.final
+class JudgeMarksRequest(_message.Message):
+    """The request of JudgeMarks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The positions of up to 256 marks."""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        positions: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["positions", b"positions", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JudgeMarksRequest: _TypeAlias = JudgeMarksRequest  # noqa: Y015
+
+@_typing.final
+class JudgeMarksReply(_message.Message):
+    """The reply of JudgeMarks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIELD_NUMBER: _builtins.int
+    position: _builtins.bytes
+    """The volume's position, for a new mark. Empty if it has none."""
+    @_builtins.property
+    def unknown(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The positions in the request that the volume's history lacks."""
+
+    def __init__(
+        self,
+        *,
+        position: _builtins.bytes = ...,
+        unknown: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "unknown", b"unknown"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JudgeMarksReply: _TypeAlias = JudgeMarksReply  # noqa: Y015
 
 @_typing.final
 class KeptDataRequest(_message.Message):

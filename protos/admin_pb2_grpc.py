@@ -273,6 +273,11 @@ class AdminStub(object):
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
                 )
+        self.JudgeMarks = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/JudgeMarks',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.JudgeMarksRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.JudgeMarksReply.FromString,
+                )
         self.KeptData = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/KeptData',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.SerializeToString,
@@ -727,6 +732,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def JudgeMarks(self, request, context):
+        """JudgeMarks says which of the marks in a volume's store belong to another history.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def KeptData(self, request, context):
         """KeptData says what keeps a volume's deleted data in its store.
         """
@@ -1110,6 +1122,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.KeptForBackups,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.SerializeToString,
+            ),
+            'JudgeMarks': grpc.unary_unary_rpc_method_handler(
+                    servicer.JudgeMarks,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.JudgeMarksRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.JudgeMarksReply.SerializeToString,
             ),
             'KeptData': grpc.unary_unary_rpc_method_handler(
                     servicer.KeptData,
@@ -2076,6 +2093,23 @@ class Admin(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/KeptForBackups',
             keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def JudgeMarks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/JudgeMarks',
+            keelfs_dot_protos_dot_admin__pb2.JudgeMarksRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.JudgeMarksReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -151,6 +151,8 @@ class AdminStub:
     """DeleteBackup deletes an earlier backup."""
     KeptForBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeptForBackupsRequest, _admin_pb2.KeptForBackupsReply]
     """KeptForBackups says which of a volume's slices its backups may need."""
+    JudgeMarks: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JudgeMarksRequest, _admin_pb2.JudgeMarksReply]
+    """JudgeMarks says which of the marks in a volume's store belong to another history."""
     KeptData: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]
     """KeptData says what keeps a volume's deleted data in its store."""
     NoteRehearsal: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]
@@ -297,6 +299,8 @@ class AdminAsyncStub(AdminStub):
     """DeleteBackup deletes an earlier backup."""
     KeptForBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeptForBackupsRequest, _admin_pb2.KeptForBackupsReply]  # type: ignore[assignment]
     """KeptForBackups says which of a volume's slices its backups may need."""
+    JudgeMarks: _aio.UnaryUnaryMultiCallable[_admin_pb2.JudgeMarksRequest, _admin_pb2.JudgeMarksReply]  # type: ignore[assignment]
+    """JudgeMarks says which of the marks in a volume's store belong to another history."""
     KeptData: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]  # type: ignore[assignment]
     """KeptData says what keeps a volume's deleted data in its store."""
     NoteRehearsal: _aio.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]  # type: ignore[assignment]
@@ -746,6 +750,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KeptForBackupsReply, _abc.Awaitable[_admin_pb2.KeptForBackupsReply]]:
         """KeptForBackups says which of a volume's slices its backups may need."""
+
+    @_abc_1.abstractmethod
+    def JudgeMarks(
+        self,
+        request: _admin_pb2.JudgeMarksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.JudgeMarksReply, _abc.Awaitable[_admin_pb2.JudgeMarksReply]]:
+        """JudgeMarks says which of the marks in a volume's store belong to another history."""
 
     @_abc_1.abstractmethod
     def KeptData(

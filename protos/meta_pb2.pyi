@@ -78,6 +78,30 @@ LOCK_KIND_FLOCK: LockKind.ValueType  # 1
 """A lock of flock(2), which always covers the whole file."""
 Global___LockKind: _TypeAlias = LockKind  # noqa: Y015
 
+class _MarkTurn:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _MarkTurnEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MarkTurn.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    MARK_TURN_NEEDLESS: _MarkTurn.ValueType  # 0
+    """The store has the current position."""
+    MARK_TURN_LATER: _MarkTurn.ValueType  # 1
+    """Somebody else has just had a turn. Offer again later."""
+    MARK_TURN_NOW: _MarkTurn.ValueType  # 2
+    """Record it now."""
+
+class MarkTurn(_MarkTurn, metaclass=_MarkTurnEnumTypeWrapper):
+    """The answer to OfferMark."""
+
+MARK_TURN_NEEDLESS: MarkTurn.ValueType  # 0
+"""The store has the current position."""
+MARK_TURN_LATER: MarkTurn.ValueType  # 1
+"""Somebody else has just had a turn. Offer again later."""
+MARK_TURN_NOW: MarkTurn.ValueType  # 2
+"""Record it now."""
+Global___MarkTurn: _TypeAlias = MarkTurn  # noqa: Y015
+
 class _IdKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -905,6 +929,8 @@ class Request(_message.Message):
     RESERVE_HEADROOM_FIELD_NUMBER: _builtins.int
     ROTATE_LEASE_FIELD_NUMBER: _builtins.int
     REPORT_OWNER_FIELD_NUMBER: _builtins.int
+    JUDGE_MARKS_FIELD_NUMBER: _builtins.int
+    OFFER_MARK_FIELD_NUMBER: _builtins.int
     PROBE_STORE_FIELD_NUMBER: _builtins.int
     SLICE_URLS_FIELD_NUMBER: _builtins.int
     FILE_URLS_FIELD_NUMBER: _builtins.int
@@ -1070,6 +1096,14 @@ class Request(_message.Message):
     @_builtins.property
     def report_owner(self) -> Global___StoreOwner:
         """Reports that the volume's store names another owner."""
+
+    @_builtins.property
+    def judge_marks(self) -> Global___JudgeMarks:
+        """Asks which of the marks in the store belong to another history."""
+
+    @_builtins.property
+    def offer_mark(self) -> Global___OfferMark:
+        """Offers to record the volume's position in the store."""
 
     @_builtins.property
     def probe_store(self) -> Global___ProbeStore:
@@ -1287,6 +1321,8 @@ class Request(_message.Message):
         reserve_headroom: Global___ReserveHeadroom | None = ...,
         rotate_lease: Global___RotateLease | None = ...,
         report_owner: Global___StoreOwner | None = ...,
+        judge_marks: Global___JudgeMarks | None = ...,
+        offer_mark: Global___OfferMark | None = ...,
         probe_store: Global___ProbeStore | None = ...,
         slice_urls: Global___SliceUrls | None = ...,
         file_urls: Global___FileUrls | None = ...,
@@ -1334,11 +1370,11 @@ class Request(_message.Message):
         settle: Global___Settle | None = ...,
         ticket: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "judge_marks", b"judge_marks", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "judge_marks", b"judge_marks", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "judge_marks", "offer_mark", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -2109,6 +2145,52 @@ class StoreOwner(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StoreOwner: _TypeAlias = StoreOwner  # noqa: Y015
+
+@_typing.final
+class JudgeMarks(_message.Message):
+    """Asks which of the marks in the store belong to another history. Returns `mark_position` and `unknown_marks`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The positions of up to 256 marks."""
+
+    def __init__(
+        self,
+        *,
+        positions: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JudgeMarks: _TypeAlias = JudgeMarks  # noqa: Y015
+
+@_typing.final
+class OfferMark(_message.Message):
+    """Offers to record the volume's position in the store. Returns `mark_turn`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEAVING_FIELD_NUMBER: _builtins.int
+    leaving: _builtins.bool
+    """The session is about to end."""
+    def __init__(
+        self,
+        *,
+        leaving: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaving", b"leaving"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferMark: _TypeAlias = OfferMark  # noqa: Y015
 
 @_typing.final
 class ProbeStore(_message.Message):
@@ -4434,6 +4516,9 @@ class Response(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
     NEXT_COOKIE_FIELD_NUMBER: _builtins.int
+    MARK_POSITION_FIELD_NUMBER: _builtins.int
+    UNKNOWN_MARKS_FIELD_NUMBER: _builtins.int
+    MARK_TURN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The ID of the request."""
     errno: _builtins.int
@@ -4510,6 +4595,10 @@ class Response(_message.Message):
     """The cookie of the directory's next new entry. A listing ends before the value on its first page.
     0 means that the listing has no fixed end; see Attached.moves_cookies.
     """
+    mark_position: _builtins.bytes
+    """The volume's position, for a new mark. Empty if it has none."""
+    mark_turn: Global___MarkTurn.ValueType
+    """Whether the client should record the volume's position."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
         """A page of a directory."""
@@ -4574,6 +4663,10 @@ class Response(_message.Message):
     def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The live inode numbers of directories that may have changed."""
 
+    @_builtins.property
+    def unknown_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The positions in JudgeMarks that the volume's history lacks."""
+
     def __init__(
         self,
         *,
@@ -4630,10 +4723,13 @@ class Response(_message.Message):
         changed: _abc.Iterable[_builtins.int] | None = ...,
         applied: _builtins.bool = ...,
         next_cookie: _builtins.int = ...,
+        mark_position: _builtins.bytes = ...,
+        unknown_marks: _abc.Iterable[_builtins.bytes] | None = ...,
+        mark_turn: Global___MarkTurn.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "mark_position", b"mark_position", "mark_turn", b"mark_turn", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unknown_marks", b"unknown_marks", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

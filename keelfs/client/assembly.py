@@ -32,6 +32,7 @@ from keelfs.client.commands.channels import CommandChannels
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
+from keelfs.client.data.own_marks import OwnMarks
 from keelfs.client.data.owner_watch import watch_owner
 from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.volume_store import VolumeStore
@@ -119,6 +120,7 @@ class DataParts(NamedTuple):
     data: StoreDataPath
     reservation: QuotaReservation
     keyring: Keyring
+    marks: OwnMarks
 
 
 def keep_session(meta: MetaClient, access: ConnectionSecurity, stack: contextlib.AsyncExitStack) -> None:
@@ -158,9 +160,12 @@ async def start_data_path(
     else:
         store = await open_store(meta, prefix, None if read_only else owner_id)
     stack.callback(store.close)
+    marks = OwnMarks(meta, store, config.url.volume)
+    if not read_only:
+        stack.push_async_callback(marks.leave)  # before the data path starts, so that this runs after its last commit
     reservation = QuotaReservation(meta)
     data = await _data_path(config, meta, store, stack, reservation, keyring.codec, place, is_proven, write_log)
-    return DataParts(store, data, reservation, keyring)
+    return DataParts(store, data, reservation, keyring, marks)
 
 
 def enable_set_aside(
@@ -223,8 +228,10 @@ async def start_background(
         stack.push_async_callback(channels.close)
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
+        keep_running(stack, parts.marks.run())
     if not read_only and meta.terms.read_write:
-        deletes = DeleteWorker(meta, parts.store, meta.settings.objects(config.url.volume), meta.settings.block_bytes)
+        objects = meta.settings.objects(config.url.volume)
+        deletes = DeleteWorker(meta, parts.store, objects, meta.settings.block_bytes, parts.marks.require_unforked)
         meta.events.deletes_waiting.subscribe(deletes.wake)
         keep_running(stack, deletes.run())
 

@@ -75,6 +75,8 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "check_copy": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, _ino(May.WRITE), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER,
         timed=False),
     "report_owner": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "judge_marks": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
+    "offer_mark": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
     "take_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
 }  # fmt: skip
 #: For each read that concerns an inode, the field that holds the inode's number.

@@ -10,6 +10,7 @@ Rules
  - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
    before each batch, so an owner that was replaced stops even if it has not been notified.
  - A writable mount requires ownership, too. The leader and the mounts keep reading the record (metaserver/data/store_watch.py).
+ - The record cannot tell a cluster from a clone of its disks. The marks beside it can (marks.py).
  - keelfs/admin/stores/store_owner.py decides who becomes the owner.
 
 Without a record, the objects belong to the volume with that prefix. A mirror's own store has the object `keelfs-mirror`

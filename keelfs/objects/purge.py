@@ -54,7 +54,7 @@ def _deletable(store: ObjectStore, prefix: str) -> list[str]:
     """The objects to delete. The listing is completed first: deleting during it may make the store skip objects."""
     keys = [info.key for info in store.list(f"{prefix}/") if not _OF_NESTED_STORE.match(info.key, len(prefix) + 1)]
     folder = f"{prefix}/{sharing.FOLDER}/"
-    notes = [key for key in keys if key.startswith(folder) and key != folder + sharing.OWNER]
+    notes = [key for key in keys if key.startswith(folder) and key != folder + sharing.OWNER and not sharing.is_mark(key)]
     if not notes:
         return keys
     last = sharing.last_noted(notes)

@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import ObjectStore
 
 FOLDER: Final = "shared"
-OWNER: Final = "owner"  # the ownership record (ownership.py), the only object in FOLDER that is not a note
+OWNER: Final = "owner"  # the ownership record (ownership.py), which is in FOLDER too, like the marks (marks.py)
 EVERY_SLICE: Final = (1 << 48) - 1
 _ARCHIVE_ID_LENGTH: Final = 16
+_MARK: Final = re.compile(r"[^/]+/shared/[0-9a-f]{48}_0")
 _NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
 
 
@@ -52,8 +53,13 @@ def is_borrowed(store: ObjectStore, prefix: str, borrower: str) -> bool:
 
 
 def is_note(key: str) -> bool:
-    """Whether an object is one of these notes or the owner record."""
+    """Whether an object is one of these notes, the ownership record, or a mark."""
     return key.split("/")[1:2] == [FOLDER]
+
+
+def is_mark(key: str) -> bool:
+    """Whether an object is a mark (marks.py), which has the form of a note that shares nothing."""
+    return _MARK.fullmatch(key) is not None
 
 
 def is_of_backups(key: str) -> bool:

@@ -330,6 +330,11 @@ class AdminClient(FileCalls, AccessCalls):
         """Return the slice number below which the volume must not delete slices, because listed backups may need them."""
         return int(self._call("KeptForBackups", admin_pb2.KeptForBackupsRequest(volume=volume), reads=True).slices_below)
 
+    def judge_marks(self, volume: str, positions: Sequence[bytes]) -> admin_pb2.JudgeMarksReply:
+        request = admin_pb2.JudgeMarksRequest(volume=volume, positions=positions)
+        reply: admin_pb2.JudgeMarksReply = self._call("JudgeMarks", request, reads=True)
+        return reply
+
     def kept_data(self, volume: str) -> admin_pb2.KeptDataReply:
         """Return the reasons for which removed data of the volume is still in its store."""
         reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.KeptDataRequest(volume=volume), reads=True)
@@ -823,7 +828,9 @@ class AdminClient(FileCalls, AccessCalls):
             timeout = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(timeout, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
-            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
+            return _NotHere(
+                ClientError(f"the server at {node} does not know this call; upgrade the servers", errno=_errno.ENOSYS), None
+            )
         if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
             addresses = _resolve_wildcards(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
             return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), addresses), None)

@@ -141,6 +141,13 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         return await self._describe_volume(request.name)
 
     @answering
+    async def JudgeMarks(self, request: admin_pb2.JudgeMarksRequest, context: object) -> admin_pb2.JudgeMarksReply:
+        leader_state = self._owner_state()
+        await self._read_barrier()
+        verdict = leader_state.marks.judge(self._find(request.volume), request.positions)
+        return admin_pb2.JudgeMarksReply(position=verdict.position, unknown=verdict.unknown)
+
+    @answering
     async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
         sessions, volume = self._owner_state().sessions, self._find(request.volume)
         # Wait for the grace period, which the eviction must not cut short. A mount that is merely cut off still trusts its

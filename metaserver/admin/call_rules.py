@@ -121,7 +121,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows(
         "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
     ),
-    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups KeptData", CallRule()),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups KeptData JudgeMarks", CallRule()),
     **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", CallRule(logged=True)),
     "Admin.ListGroups": CallRule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": CallRule(logged=True),

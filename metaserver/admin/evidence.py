@@ -16,11 +16,13 @@ from keelfs.core.model import Volume
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
 from keelfs.metaserver.data import store_watch
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.mirror import switchover
 from keelfs.metaserver.resources import ServerResources
+from keelfs.objects.marks import forked_advice, forked_text
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _STORES_MAX: Final = 100
@@ -53,7 +55,16 @@ async def collect(
             evidence.rival = predecessor.trouble
     if leader_state is not None:
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
+    if isinstance(leader_state, LeaderState):
+        _add_forks(evidence, leader_state.marks)
     return evidence
+
+
+def _add_forks(evidence: admin_pb2.Evidence, marks: MarkWatch) -> None:
+    evidence.forked_volumes.extend(islice(marks.forked(), _STORES_MAX))
+    for reporter, volume in islice(marks.unconfirmed_reports(), _STORES_MAX):
+        text = f"reported by session {reporter}: {forked_text(volume)}"
+        evidence.mounts.add(cause="store-forked", session=reporter, text=text, advice=forked_advice(volume))
 
 
 async def _add_mounts_and_stores(

@@ -10,7 +10,7 @@ Rules
    snapshots are not in the state. Until those backups expire, the volume deletes no slice that existed when they were made
    (`kept_below`).
  - A snapshot without a listed backup is deleted at once, unless an archive that the cluster used earlier may still list it.
- - A volume that has not changed gets no new backup, and a damaged one keeps all its backups.
+ - A volume that has not changed gets no new backup, and a damaged or forked one keeps all its backups.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, Earlier, Latest, description_from
 from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
 from keelfs.metaserver.backup.retention import AgedBackup
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
@@ -111,12 +112,15 @@ class _Unlisted(NamedTuple):
 class VolumeBackups:
     """Makes the volumes' backups during one leadership. `errors` has the reason for each volume whose last backup failed."""
 
-    def __init__(self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable) -> None:
+    def __init__(
+        self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable, marks: MarkWatch
+    ) -> None:
         self._resources = resources
         self._txn = resources.store
         self._archiver = archiver
         self._writes = writes
         self._leases = leases
+        self._marks = marks
         self._lock = asyncio.Lock()
         self._volumes_changed = asyncio.Event()
         self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline from which `_listed` was read
@@ -241,6 +245,8 @@ class VolumeBackups:
         snapshot.
         """
         volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
+        if volume is not None:
+            self._marks.refuse_if_forked(volume)
         if self._is_off():
             return volume is not None and await self._delete_snapshot(volume, name)
         async with self._listing(WAIT_S, adds=False) as timeline:
@@ -258,6 +264,7 @@ class VolumeBackups:
     @contextlib.asynccontextmanager
     async def destroying(self, volume: Volume) -> AsyncIterator[None]:
         """Remove all backups of a volume before the body destroys it. Raises FsError if the archive does not answer."""
+        self._marks.refuse_if_forked(volume)
         is_listed = self._archiver.is_on and self._is_own(volume.id)
         self._being_destroyed.add(volume.id)
         try:
@@ -501,7 +508,10 @@ class VolumeBackups:
         if quarantine.find(self._txn, volume.id) is not None:
             return
         entries = {self._with_age(volume, backup): backup for backup in self._listed[plan.uuid].earlier}
-        if expired := [entries.pop(old) for old in retention.expired(list(entries), plan.kept, plan.interval_s)]:
+        due = retention.expired(list(entries), plan.kept, plan.interval_s)
+        if due and not await self._marks.may_expire_backups(volume.id):
+            due = []
+        if expired := [entries.pop(old) for old in due]:
             await self._update(timeline, plan.uuid, {}, [*expired])
         for old in expired:
             await self._delete_snapshot(volume, old.name)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -41,6 +41,7 @@ class Deleter:
     writes: Writes
     share: BackgroundShare
     objects: Callable[[int], VolumeObjects]
+    require_unforked: Callable[[int], Awaitable[None]]
 
     async def run(self) -> None:
         """Delete the queued slices of presigned volumes, until cancelled.
@@ -77,7 +78,10 @@ class Deleter:
                     pending = [
                         (deletion.slice, deletion.size) for deletion in self.deletes.assign(_SERVICE, volume.id, TAKE_DEFAULT)
                     ]
-                if not pending or not (deleted_slices := await self.objects(volume.id).delete(pending)):
+                if not pending:
+                    return
+                await self.require_unforked(volume.id)
+                if not (deleted_slices := await self.objects(volume.id).delete(pending)):
                     return
                 async with self.share.step(self.deletes.backlog(volume.id)):
                     if (await self.writes.call(FinishDeletes(tuple(deleted_slices)), overtakes=True)).errno:

@@ -20,6 +20,7 @@ from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.deleter import Deleter
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
@@ -57,6 +58,7 @@ class BackgroundWork:
         tables: LeaderTables,
         writes: Writes,
         stores: StoreWatch,
+        marks: MarkWatch,
         backups: VolumeBackups,
         leader: DataOwner,
         admission: Admission,
@@ -68,6 +70,7 @@ class BackgroundWork:
         self._writes = writes
         self._leases = leases = tables.leases
         self._stores = stores
+        self.marks: Final = marks
         self._backups = backups
         self._leader = leader
         self._mirrors = mirrors
@@ -82,17 +85,20 @@ class BackgroundWork:
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
         tables.open_files.on_open = admission.removals.note_open
         expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans, tables.interest, share)
-        self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors)
+        self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors, marks)
         self.policies: Final = PolicyRunner(resources, expirer, self.mover)
 
     def start(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         store, writes = self._resources.store, self._writes
         if (buckets := self._resources.config.buckets) is not None and self._leader.owns_data():
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
+            tasks.start("marks", self.marks.run)
         tasks.start("reaper", self.orphans.run)
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
-        tasks.start("deleter", Deleter(store, self.deletes, writes, self.share, objects.objects).run)
+        tasks.start(
+            "deleter", Deleter(store, self.deletes, writes, self.share, objects.objects, self.marks.require_unforked).run
+        )
         uptime_s = self._resources.time.uptime_s()
         tasks.start("snapshot schedules", partial(self.schedules.run, uptime_s))
         tasks.start("policies", partial(self.policies.run, uptime_s))
@@ -136,7 +142,8 @@ class BackgroundWork:
         """Return the pending deletions after the slice number `after`.
 
         Slices of quarantined volumes are omitted, because a repair may still need them. So are those of volumes whose store
-        another owner has adopted. A fenced source returns nothing, because its successor owns the objects.
+        another owner has adopted, or has another history. A fenced source returns nothing, because its successor owns the
+        objects.
 
         Slices of a moving volume, and slices that backups still need, are returned with a time that is never due. This way they
         still count against the limits of the caller's scan.
@@ -145,7 +152,7 @@ class BackgroundWork:
             return iter(())
         store = self._resources.store
         quarantined = {volume for volume, _ in quarantine.all_quarantines(store)}
-        is_barred = cache(self._stores.why_barred)
+        is_barred = cache(lambda volume: self._stores.why_barred(volume) or self.marks.is_forked(volume))
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         deletions = (
             deletion

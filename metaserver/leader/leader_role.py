@@ -29,6 +29,7 @@ from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import is_presigned
+from keelfs.objects.marks import Verdict
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, recalls
 
@@ -154,6 +155,12 @@ class LeaderAuthority(Authority):
         if is_presigned(reads.volume(self.tables.txn_with_snapshots, session.volume).settings_json):
             return []  # the leader deletes the objects of presigned volumes itself (data/deleter.py)
         return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
+
+    def judge_marks(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
+        return self.background.marks.judge_for_mount(session, positions)
+
+    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn:
+        return self.background.marks.take_turn(session, is_leaving=is_leaving)
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:
         needed_bytes, seq = request.needed, request.commit

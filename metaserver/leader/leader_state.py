@@ -26,6 +26,7 @@ from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.audit import Audits
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.held_deletions import HeldDeletions
@@ -69,9 +70,18 @@ class LeaderState(ElectedState, WriteConditions):
             else None
         )
         self.archiver: Final = Archiver(resources)
-        self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
+        self.marks: Final = MarkWatch(resources, sessions)
+        self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases, self.marks)
         self.background = BackgroundWork(
-            resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission, self.followed_by
+            resources,
+            tables,
+            writes,
+            self.stores,
+            self.marks,
+            self.volume_backups,
+            self,
+            self.leasing.admission,
+            self.followed_by,
         )
         self._serve_as(self._leader_role())
         self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)

@@ -40,6 +40,7 @@ from keelfs.core.lifecycle_entry import ChangeClasses
 from keelfs.core.model import Volume
 from keelfs.core.settings import parse_object
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.lifecycle.move_checks import FileUsers, MoveChecks, may_lack_data
 from keelfs.metaserver.lifecycle.report import note_damage
 from keelfs.metaserver.lifecycle.slice_objects import SliceObjects
@@ -77,11 +78,14 @@ class _Outcome:
 class Mover:
     """Runs the storage class changes of all volumes, during one leadership."""
 
-    def __init__(self, resources: ServerResources, writes: Writes, users: FileUsers, mirrors: Mirrors) -> None:
+    def __init__(
+        self, resources: ServerResources, writes: Writes, users: FileUsers, mirrors: Mirrors, marks: MarkWatch
+    ) -> None:
         self.resources: Final = resources
         self.writes: Final = writes
         self.users: Final = users
         self.mirrors: Final = mirrors
+        self.marks: Final = marks
         self.news: Final = Notifier()
         self._volumes: dict[int, VolumeMover] = {}
 
@@ -275,6 +279,7 @@ class VolumeMover:
         current, planned = (parse_object(volume.settings_json) for volume in (self._require_owned(), plan.volume))
         if current.get("far_store") or current.get("store") != planned.get("store"):
             raise FsError(errno.EAGAIN, "the volume is moving to another store; finish that with `keelfs volume set --store`")
+        await self._mover.marks.require_unforked(self.volume)  # another history could no longer read archived data
         objects = SliceObjects.of(self._mover.resources, self._require_owned())
         if not (chosen := await self._choose(plan, objects, batch)):
             return

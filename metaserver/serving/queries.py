@@ -45,6 +45,7 @@ from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.session.streams import Stream
+from keelfs.objects.marks import Verdict
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
@@ -87,6 +88,13 @@ class Authority:
 
     def take_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
+
+    def judge_marks(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
+        """Judge the marks in the volume's store, as MarkWatch.judge_for_mount does. By default, refuse."""
+        raise FsError(errno.EAGAIN, "this node cannot tell which positions are lost")
+
+    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn:
+        return meta_pb2.MARK_TURN_NEEDLESS
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:
         """Reserve quota for a session, as Reservations.reserve does. By default, none."""
@@ -494,6 +502,17 @@ def _report_owner(query: Queries, session: LiveSession, stream: Stream, request:
     if query.stores.why_barred(session.volume, session.id):
         query.authority.recall_leases(session)
     stream.frame.responses.add(id=request.id)
+
+
+def _judge_marks(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    verdict = query.authority.judge_marks(session, request.judge_marks.positions)
+    stream.frame.responses.add(id=request.id, mark_position=verdict.position, unknown_marks=verdict.unknown)
+    return sum(map(len, verdict.unknown))
+
+
+def _offer_mark(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    turn = query.authority.offer_mark(session, is_leaving=request.offer_mark.leaving)
+    stream.frame.responses.add(id=request.id, mark_turn=turn)
 
 
 def _object_request(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:

@@ -56,7 +56,7 @@ from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.settings import store_lost
-from keelfs.objects import ownership, sharing
+from keelfs.objects import marks, ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.ownership import Owner
 from keelfs.objects.stores import open_store
@@ -459,6 +459,7 @@ def _take_ownership(
                         f"the store of volume {name} names the backups {former.archive}, and not these. If those are newer, "
                         "restore them instead; their data is kept until you delete them"
                     )
+                marks.clear(stores.get(volume_data.url), prefix)
                 ownership.write(
                     stores.get(volume_data.url), prefix, replace(owner, volume=_settings(volume_data.volume).uuid, name=name)
                 )

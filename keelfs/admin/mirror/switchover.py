@@ -30,7 +30,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
 from keelfs.core.cluster import mirror
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.objects import ownership, sharing
+from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -155,7 +155,8 @@ class Switchover:
             with _opened(_settings(volume).previous_store) as store:
                 mirror_store.mark(store, former_owner)
                 owned = [prefix for prefix in store_owner.owned_prefixes(volume) if store_owner.is_owner(store, volume, prefix)]
-                store.delete(map(ownership.record_key, owned))
+                for prefix in owned:
+                    store_owner.give_up(store, prefix)
 
     def move_backups(self) -> None:
         if (settings := self._new.backup_settings()).intended_store:

@@ -11,6 +11,7 @@ import contextlib
 import errno
 import math
 import shutil
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -34,8 +35,10 @@ from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
+from keelfs.objects.marks import Judge, Marks
 from keelfs.objects.object_store import (
     Availability,
+    NoCredentials,
     ObjectArchived,
     ObjectDenied,
     ObjectMissing,
@@ -70,6 +73,7 @@ _READ_THREADS: Final = 8
 _CLASS_THREADS: Final = 16
 _DELETE_THREADS: Final = 32
 _OWNER_READS_MAX: Final = 4
+_MARK_CHECKS_MAX: Final = 8
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
 _TEST_BYTES: Final = 64 << 10
 _ABSENT: Final = "probe-absent"
@@ -96,6 +100,10 @@ def _lacks_rights(error: BaseException | None) -> bool:
     if not isinstance(error, ObjectDenied):
         return False
     return isinstance(error.__cause__, PermissionError) or not isinstance(error.__cause__, OSError)
+
+
+class _StillKeyless(NoCredentials):
+    """The last search for credentials has failed, and the next one is not due yet."""
 
 
 class _Cached(Generic[_T]):
@@ -131,6 +139,8 @@ class _Bucket:
         self.limits = _Cached(self._require_limits, self.threads)
         self._cloud_store: CloudStore | None = None
         self._owner_reads = asyncio.Semaphore(_OWNER_READS_MAX)
+        self.mark_checks = asyncio.Semaphore(_MARK_CHECKS_MAX)
+        self._searching = threading.Lock()  # for credentials
         self._keyless_until_s = 0.0
 
     async def owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
@@ -139,14 +149,23 @@ class _Bucket:
             return await in_daemon_thread(partial(self._owners, prefixes, owner_id))
 
     def _owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
+        try:
+            opened = self.opened()
+        except _StillKeyless:
+            return []
+        with opened as store:
+            return ownership.owners(store, prefixes, owner_id)
+
+    def opened(self) -> contextlib.AbstractContextManager[ObjectStore]:
+        """Provide the store, which may be a directory. Blocks, and raises ObjectStoreError."""
         if is_local(self._url):
-            with contextlib.closing(open_store(self._url, create=False)) as store:
-                return ownership.owners(store, prefixes, owner_id)
-        if self._cloud_store is None:  # Rate-limit the search for credentials: it is slow, and many servers have none.
-            if time.monotonic() < self._keyless_until_s:
-                return []
-            self._keyless_until_s = time.monotonic() + _FRESH_S
-        return ownership.owners(self.store(), prefixes, owner_id)
+            return contextlib.closing(open_store(self._url, create=False))
+        with self._searching:
+            if self._cloud_store is None:  # Rate-limit the search for credentials: it is slow, and many servers have none.
+                if time.monotonic() < self._keyless_until_s:
+                    raise _StillKeyless("this server has no credentials for the store")
+                self._keyless_until_s = time.monotonic() + _FRESH_S
+            return contextlib.nullcontext(self.store())
 
     def try_write(self) -> None:
         """Like VolumeObjects.try_write, but blocks."""
@@ -322,6 +341,11 @@ class _Volume:
     async def owners(self) -> list[pb.StoreOwner | None]:
         with _as_fs_error():
             return await self._primary.owners(self._names.owned(), self._owner_id)
+
+    async def check_marks(self, judge: Judge) -> bool:
+        async with self._primary.mark_checks:
+            with _as_fs_error():
+                return await Marks(self._primary.opened, self._names.prefix, self._owner_id).check(judge)
 
     async def try_write(self) -> None:
         await in_daemon_thread(self._primary.try_write)

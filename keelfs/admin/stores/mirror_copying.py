@@ -771,5 +771,5 @@ def _copy_notes(source: ObjectStore, target: ObjectStore, prefix: str) -> None:
     skipped.add(ownership.record_key(prefix))  # the owner of the originals does not own the copies
     for note in list(source.list(f"{prefix}/{sharing.FOLDER}/")):
         # Backups only read the store that has their note, so their notes are not copied.
-        if note.key not in skipped and not sharing.is_of_backups(note.key):
+        if note.key not in skipped and not sharing.is_of_backups(note.key) and not sharing.is_mark(note.key):
             target.put(note.key, (source.get(note.key),))

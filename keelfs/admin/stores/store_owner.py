@@ -13,24 +13,27 @@ So a restore after a total loss needs no extra steps, and a running cluster does
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import errno
 import json
 import socket
 import time
-from collections.abc import Collection, Iterable
-from contextlib import AbstractContextManager, closing, suppress
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import in_daemon_thread
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config.settings import settings as site_settings
 from keelfs.core.cluster.forks import APART
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
-from keelfs.objects import ownership, sharing
+from keelfs.objects import marks, ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, store_errors
 from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
@@ -114,6 +117,8 @@ def take_ownership(
     for prefix, record in records.items():
         if record is not None and prefix in foreign and record.archive:
             _keep_for_backups(store, prefix, record, owner, volume)
+        if prefix in foreign:
+            marks.clear(store, prefix)
         if record is None or prefix in foreign:
             ownership.write(store, prefix, owner)
         elif (record.admins, record.archive) != (
@@ -145,6 +150,47 @@ def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Eff
     error_prefix = f"the store {url} of volume {volume.name} does not work"
     with store_errors(error_prefix), closing(open_store(url, create=False)) as store:
         take_ownership(client, volume, store, effort)
+
+
+class Forked(ClientError):
+    """The store has a mark that the volume's history lacks (keelfs/objects/marks.py)."""
+
+
+def require_unforked(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
+    """Record the volume's position. Raises Forked if another history may need the objects, and ObjectStoreError."""
+    if not asyncio.run(_marks(client, volume, store).check(partial(_judge, client, volume.name))):
+        raise Forked(marks.forked_error(volume.name))
+
+
+def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
+    """Let the volume delete objects that only other histories need, and return whether there were any. Raises ClientError."""
+    url = VolumeSettings.parse(volume.settings_json).store_url
+    with (
+        store_errors(f"the store {url} of volume {volume.name} does not work"),
+        closing(open_store(url, create=False)) as store,
+    ):
+        was_forked = asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
+        if was_forked:
+            # An old disk may have logged nothing yet. The other history would then know its position, and go on deleting.
+            client.set_volume(volume.name, "{}")
+        require_unforked(client, volume, store)
+    return was_forked
+
+
+def _marks(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> marks.Marks:
+    settings = VolumeSettings.parse(volume.settings_json)
+    owner_id = OwnerId(volume.owner or client.members().cluster_id, settings.uuid)
+    return marks.Marks(partial(nullcontext, store), settings.objects(volume.name).prefix, owner_id)
+
+
+async def _judge(client: AdminClient, volume: str, positions: Sequence[bytes]) -> marks.Verdict:
+    try:
+        reply = await in_daemon_thread(partial(client.judge_marks, volume, positions))
+    except ClientError as error:
+        if error.errno != errno.ENOSYS:
+            raise
+        return marks.Verdict(b"", positions)  # a server of release 0.4.0 has no positions
+    return marks.Verdict(reply.position, list(reply.unknown))
 
 
 def update_records(client: AdminClient) -> list[str]:
@@ -206,8 +252,14 @@ def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> set[str]:
                 source = Owner("", uuid, next_slice=max(volume.next_slice, record.next_slice, 1), archive=volume.archive)
                 _keep_for_backups(store, prefix, record, source, volume)
                 archives |= {record.archive} - {volume.archive}
-            store.delete([ownership.record_key(prefix)])
+            give_up(store, prefix)
     return archives
+
+
+def give_up(store: ObjectStore, prefix: str) -> None:
+    """Remove the ownership record below a prefix, and its marks. Raises ObjectStoreError."""
+    store.delete([ownership.record_key(prefix)])
+    marks.clear(store, prefix)
 
 
 def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:

@@ -370,26 +370,32 @@ def claim_volume(
     force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Adopt a volume's objects from a lost cluster."""
-    from keelfs.admin.stores.store_owner import Effort, take_ownership_at
+    """Adopt a volume's objects from a lost cluster, or from another copy of this cluster's disks."""
+    from keelfs.admin.stores.store_owner import Effort, confirm_history, take_ownership_at
 
     with cluster_client(url, admin_at) as client:
         volume = client.volume(VolumeUrl.parse(url).volume)
         take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+        if confirm_history(client, volume):
+            say("this cluster now deletes data that only the other copy needs. Run `keelfs fsck` to find data that is gone")
     say(f"the objects of volume {volume.name} belong to this cluster")
 
 
 def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
     """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
 
-    After such an error, the objects must not be deleted with the volume.
+    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is forked, because
+    the other history shares its backups too.
     """
-    from keelfs.admin.stores.store_owner import take_ownership
+    from keelfs.admin.stores.store_owner import Forked, require_unforked, take_ownership
     from keelfs.objects.stores import open_store
 
     try:
         with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
             take_ownership(client, volume, store)
+            require_unforked(client, volume, store)
+    except Forked:
+        raise
     except ClientError as error:
         return error
     return None

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
@@ -48,7 +48,10 @@ def poll_s(sessions: int) -> float:
 
 
 class DeleteWorker:
-    """Works through the delete queue. Start `run` in a task, and call `wake` on the event `deletes_waiting`."""
+    """Works through the delete queue. Start `run` in a task, and call `wake` on the event `deletes_waiting`.
+
+    `require_unforked` raises FsError if another history of the volume may need the objects (own_marks.py).
+    """
 
     def __init__(
         self,
@@ -56,6 +59,7 @@ class DeleteWorker:
         store: ObjectStore,
         objects: ObjectNames,
         block_bytes: int,
+        require_unforked: Callable[[], Awaitable[None]],
         *,
         clock: Clock | None = None,
         rng: random.Random | None = None,
@@ -65,6 +69,7 @@ class DeleteWorker:
         self._store = store
         self._objects = objects
         self._block_bytes = block_bytes
+        self._require_unforked = require_unforked
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
         self._batch_slices = BATCH_SLICES
@@ -90,7 +95,7 @@ class DeleteWorker:
         try:
             finished, failed = await self._process_batch()
         except FsError as error:
-            _log.warning("cannot delete the objects of deleted files yet: the metadata service refused", why=str(error))
+            _log.warning("cannot delete the objects of deleted files yet", why=str(error))
             finished, failed = 0, 1
         except Exception:
             _log.exception("cannot delete the objects of deleted files yet")
@@ -113,6 +118,7 @@ class DeleteWorker:
         refused = len(assigned.pending_deletions) - len(pending)
         if not pending:
             return 0, refused
+        await self._require_unforked()
         owner_id = OwnerId(self._client.attachment.cluster, self._client.attachment.settings.uuid)
         deleted = await asyncio.get_running_loop().run_in_executor(
             self._thread, delete_slices, self._store, self._objects, self._block_bytes, owner_id, pending

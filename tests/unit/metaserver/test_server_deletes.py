@@ -6,6 +6,7 @@ import asyncio
 import errno
 import tracemalloc
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -219,7 +220,7 @@ async def test_the_leader_deletes_a_backlog_in_parallel_batches(monkeypatch):
     deletes, bench = Queue(*map(pending_deletion, range(1, 1025))).deletes(delay_s=0), Bench()
     deletes.announce(())
     stuck = SimpleNamespace(delete=lambda _: asyncio.Event().wait())
-    task = asyncio.create_task(Deleter(bench.store, deletes, bench.writes, bench.share, lambda _: stuck).run())
+    task = asyncio.create_task(Deleter(bench.store, deletes, bench.writes, bench.share, lambda _: stuck, AsyncMock()).run())
     await until(lambda: deletes.assigned == 1024)
     task.cancel()
 

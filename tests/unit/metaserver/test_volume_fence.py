@@ -114,7 +114,7 @@ HARMLESS: dict[str, Callable[[Targets], list[Any]]] = {
 
 #: Operations that name only what the session itself was given.
 OWN = {"allocate_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "report_owner", "list_removed", "admin_call"}
-OWN |= {"settle"}
+OWN |= {"settle", "judge_marks", "offer_mark"}
 
 
 def test_every_operation_is_classified_for_the_volume_isolation_tests() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import errno
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -110,6 +110,7 @@ class Bench:
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
+            AsyncMock(),
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -221,6 +222,7 @@ async def test_deleting_a_slice_keeps_objects_shared_with_another_volume(bench: 
         bench.store,  # type: ignore[arg-type]
         ObjectNames("data", origins),
         BLOCK,
+        AsyncMock(),
         clock=bench.clock,
     )
     bench.store.notes = ["data/shared/ab_10", "data/shared/cd_20", "old/shared/ef_5"]

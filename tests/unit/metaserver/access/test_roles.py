@@ -72,6 +72,7 @@ EXPECTED = {
     "Admin.SetBackups": ("", {}),
     "Admin.GetBackups": ("", {}),
     "Admin.DeleteBackup": ("", {"uuid": "a", "name": "none"}),
+    "Admin.JudgeMarks": ("", VOL),
     "Admin.KeptData": ("", VOL),
     "Admin.KeptForBackups": ("", VOL),
     "Admin.NoteRehearsal": ("", {}),
