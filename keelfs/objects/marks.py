@@ -147,8 +147,17 @@ class Marks:
         return await in_daemon_thread(run)
 
 
+def exist(store: ObjectStore, prefix: str) -> bool:
+    """Whether any owner has a mark below a prefix. Raises ObjectStoreError."""
+    return bool(_keys(store, prefix))
+
+
 def clear(store: ObjectStore, prefix: str) -> None:
     """Remove all marks below a prefix whose objects change their owner. Raises ObjectStoreError."""
-    if keys := [info.key for info in store.list(f"{prefix}/{sharing.FOLDER}/") if sharing.is_mark(info.key)]:
+    if keys := _keys(store, prefix):
         with contextlib.suppress(ObjectDenied):  # the next owner ignores them, so it need not be allowed to delete
             store.delete(keys)
+
+
+def _keys(store: ObjectStore, prefix: str) -> list[str]:
+    return [info.key for info in store.list(f"{prefix}/{sharing.FOLDER}/") if sharing.is_mark(info.key)]

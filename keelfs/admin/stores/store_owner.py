@@ -106,6 +106,8 @@ def take_ownership(
     foreign = {prefix: record for prefix, record in records.items() if record is not None and not record.has_id(owner_id)}
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
+        if OwnerState.SILENT not in effort.value and _is_of_other_history(client, former) and marks.exist(store, prefix):
+            raise Forked(marks.forked_error(volume.name))
     own_prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
     if counters := [
         former.next_slice for prefix, former in foreign.items() if former.volume == owner.volume or prefix == own_prefix
@@ -134,6 +136,15 @@ def take_ownership(
         client.set_volume(volume.name, json.dumps({"store_lost": ""}))
 
 
+def _is_of_other_history(client: AdminClient, former: Owner) -> bool:
+    """Whether a record names a volume that this cluster does not know, although it has this cluster's ID.
+
+    Another copy of the cluster's disks may have destroyed the volume, and created a new one with its name.
+    """
+    cluster_ids = {group.members().cluster_id for group in client.each_group().values()}
+    return former.cluster in cluster_ids and not _candidates(client, former)
+
+
 def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Owner, volume: admin_pb2.Volume) -> None:
     """Mark the former owner's objects as needed by its backups.
 
@@ -158,6 +169,8 @@ class Forked(ClientError):
 
 def require_unforked(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
     """Record the volume's position. Raises Forked if another history may need the objects, and ObjectStoreError."""
+    if volume.destroyed:  # it may have no position any more, and the command that began this has checked the marks
+        return
     if not asyncio.run(_marks(client, volume, store).check(partial(_judge, client, volume.name))):
         raise Forked(marks.forked_error(volume.name))
 

@@ -183,6 +183,8 @@ def test_listed_backups_stay_restorable_after_the_cluster_is_rolled_back(home: P
         assert os.listdir(cluster.mount("mnt")) == ["yesterday"]
         (root / "yesterday").unlink()
         cluster.unmount("mnt")
+        if rollback == "old copy":
+            assert "only the other copy needs" in keelfs("volume", "claim", cluster.url).stderr
         collect_garbage(cluster)
         with cluster.admin() as client:
             client.flush_backups()
