@@ -25,6 +25,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.base.tasks import in_daemon_thread
@@ -85,8 +86,8 @@ class Marks:
         if not listing.positions and not listing.has_record:
             return True
         verdict = await self._judge(listing, judge)
-        if self._lacks(listing, verdict.position):
-            await self._write(verdict.position)
+        if verdict.position and verdict.position not in listing.positions:
+            await self._call(partial(self._write, verdict.position))
             verdict = await self._judge(await self._call(self._list), judge)
         return not verdict.unknown
 
@@ -110,11 +111,6 @@ class Marks:
             raise ObjectStoreError(f"{self.prefix}/{sharing.FOLDER}/ has too many marks; try again", transient=True)
         return verdict
 
-    @staticmethod
-    def _lacks(listing: _Listing, position: bytes) -> bool:
-        # Without the record, the volume may be destroyed, or the store may have become a mirror's.
-        return listing.has_record and bool(position) and position not in listing.positions
-
     def _list(self, store: ObjectStore) -> _Listing:
         keys = [info.key for info in store.list(f"{self.prefix}/{sharing.FOLDER}/")]
         stem = self._stem()
@@ -122,9 +118,12 @@ class Marks:
         positions = sorted(bytes.fromhex(key.removeprefix(stem).removesuffix("_0")) for key in own_keys)
         return _Listing(positions, ownership.record_key(self.prefix) in keys)
 
-    async def _write(self, position: bytes) -> None:
-        with contextlib.suppress(ObjectStoreFull):
-            await self._call(lambda store: store.put(self._key(position), [b""]))
+    def _write(self, position: bytes, store: ObjectStore) -> None:
+        """Write a mark if the ownership record names this volume. It may have been destroyed, or have lost its store."""
+        owner = ownership.read(store, self.prefix)
+        if owner is not None and owner.has_id(self.owner_id):
+            with contextlib.suppress(ObjectStoreFull):
+                store.put(self._key(position), [b""])
 
     async def _remove(self, positions: Sequence[bytes]) -> None:
         if positions:

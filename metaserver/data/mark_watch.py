@@ -34,7 +34,7 @@ from keelfs.objects.marks import JUDGED_MAX, Verdict, forked_error
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
-#: docs/reference/limits.md says how long a change can stay unrecorded. Each check takes up to four billed requests.
+#: docs/reference/limits.md says how long a change can stay unrecorded. Each check takes about five billed requests.
 INTERVAL_S: Final = 10.0
 #: The time between the turns of a volume's mounts. It is longer than INTERVAL_S, so they get none while the leader records.
 TURN_S: Final = 15.0
@@ -53,7 +53,7 @@ class MarkWatch:
         self._resources = resources
         self._txn = resources.store
         self._sessions = sessions
-        self._forked: set[int] = set()  # as the leader or an administrator's command has found
+        self._forked: dict[int, Sequence[bytes]] = {}  # the foreign marks that the leader or an administrator has found
         self._reported: dict[int, int] = {}  # the session that has last reported a fork
         self._recorded: dict[int, bytes] = {}  # the newest position of this history that somebody has seen in the store
         self._turn_s: dict[int, float] = {}  # when the last turn began
@@ -87,10 +87,11 @@ class MarkWatch:
         verdict = self._verdict(volume.id, positions)
         self._reported.pop(volume.id, None)
         if not verdict.unknown:
-            self._forked.discard(volume.id)
-        elif volume.id not in self._forked:
-            self._forked.add(volume.id)
+            self._forked.pop(volume.id, None)
+            return verdict
+        if volume.id not in self._forked:
             _log.error("a volume's store has another history", why=forked_error(volume.name))
+        self._forked[volume.id] = verdict.unknown
         return verdict
 
     def judge_for_mount(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
@@ -112,6 +113,9 @@ class MarkWatch:
         return Verdict(self._current(volume), [position for position in positions if position not in known])
 
     def _has(self, volume: int, position: bytes) -> bool:
+        # A snapshot of a machine's memory continues the epoch too, so it may later reach the count of a foreign mark.
+        if position in self._forked.get(volume, ()):
+            return False
         try:
             return history.compare(self._txn, history.decode(position), volume) is history.Standing.KNOWN
         except CorruptState:

@@ -52,6 +52,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
+from keelfs.objects.sharing import is_mark
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient, admin
 from tests.kit.needs import require
@@ -416,12 +417,13 @@ class Cluster:
         return leaseholder
 
     def objects(self, pattern: str = "*") -> set[Path]:
-        """Return the files in a `file://` store, without the backups.
+        """Return the files in a `file://` store, without the backups and the marks, which change by themselves.
 
         This uses os.walk, because Path.rglob raises if a directory is removed during the scan.
         """
         walk = [listing for listing in os.walk(self.home / "objects") if "_backups" not in Path(listing[0]).parts]
-        return {Path(folder, name) for folder, _, names in walk for name in fnmatch.filter(names, pattern)}
+        paths = {Path(folder, name) for folder, _, names in walk for name in fnmatch.filter(names, pattern)}
+        return {path for path in paths if not is_mark("/".join(path.parts[-3:]))}
 
     def log(self, name: str) -> str:
         """Return the log output of a node or mount."""

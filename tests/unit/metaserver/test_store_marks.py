@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
@@ -26,7 +27,8 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.cluster import history
 from keelfs.metaserver.data import mark_watch
-from keelfs.objects import marks, sharing
+from keelfs.objects import marks, ownership, sharing
+from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import admin
 from tests.kit.servers.disk_images import clone_disk
@@ -65,6 +67,7 @@ def server(data: Path, *, has_keys: bool = True) -> AbstractAsyncContextManager[
 async def mounted(site: Harness) -> AsyncIterator[OwnMarks]:
     async with (meta := await MetaClient.connect(VolumeUrl.parse(url(site)), "test")):
         with closing(VolumeStore(meta.settings)) as store:
+            await until(lambda: meta.connected)
             yield OwnMarks(meta, store, "vol")
 
 
@@ -262,10 +265,25 @@ async def test_a_new_leader_knows_the_marks_of_the_old_one(tmp_path: Path) -> No
     (tmp_path / "objects").mkdir()
     bucket = Bucket(tmp_path / "objects")
     async with grown_cluster(tmp_path, buckets=BucketKeys()) as (first, *others):
-        await ask(first.harness, lambda client: client.set_volume("vol", f'{{"store": "{bucket.store.url}"}}'))
-        await ask(first.harness, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
+        async with first.harness.admin_stub() as stub:
+            changes = json.dumps({"store": bucket.store.url})
+            volume = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=changes))
+        ownership.write(bucket.store, "vol", ownership.Owner(volume.owner, json.loads(volume.settings_json)["uuid"]))
         await write(bucket, first.harness, 1)
         await first.stop()
         leader = await until(lambda: next((other for other in others if other.leads), None), "a new leader")
         await write(bucket, leader.harness, 2)
-        await require_unforked(bucket, leader.harness)
+        await leader.server.leader_state.marks.require_unforked(volume.id)
+
+
+async def test_a_mark_stays_foreign_when_a_server_with_the_same_epoch_reaches_its_count(bucket: Bucket, tmp_path: Path) -> None:
+    """That happens after a return to a snapshot of the machine's memory."""
+    async with server(tmp_path / "original") as site:
+        await write(bucket, site, 2)
+        count, epoch = history.position(site.server.store, 1)
+        ahead = history.encode(history.Position(count + 2, epoch))
+        bucket.store.put(f"{mark_keys(bucket)[0][:-34]}{ahead.hex()}_0", [b""])
+        for number in (3, 4):
+            with pytest.raises(store_owner.Forked):
+                await require_unforked(bucket, site)
+            await write(bucket, site, number)

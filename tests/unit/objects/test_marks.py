@@ -90,9 +90,13 @@ async def test_a_late_write_neither_raises_an_alarm_nor_hides_the_newest_mark(st
     assert mark_keys(store) == current
 
 
-async def test_the_marks_of_a_former_owner_are_ignored(store: LocalDir) -> None:
-    await History(store, 1, "former").change_and_check()
-    assert await History(store, 2).change_and_check()
+async def test_the_marks_of_a_former_owner_are_ignored_and_it_writes_no_more(store: LocalDir) -> None:
+    former = History(store, 1)
+    await former.change_and_check()
+    ownership.write(store, "vol", Owner("new", "u"))
+    assert await History(store, 2, "new").change_and_check()
+    await former.change_and_check()
+    assert len(mark_keys(store)) == 2
 
 
 async def test_a_full_store_stops_only_a_history_that_lacks_a_mark(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -105,12 +105,13 @@ class Bench:
     def __init__(self) -> None:
         self.queue, self.store, self.clock = Queue(), Store(), GatedClock()
         self.tasks = BackgroundTasks()
+        self.require_unforked = AsyncMock()
         self.worker = DeleteWorker(
             self.queue,
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
-            AsyncMock(),
+            self.require_unforked,
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -247,3 +248,12 @@ async def test_batches_grow_with_the_backlog(bench: Bench) -> None:
     bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert list(map(len, bench.store.calls)) == [64, 128, 256, 512, 1024, 1024]
+
+
+async def test_nothing_is_deleted_while_the_store_has_another_history(bench: Bench) -> None:
+    bench.require_unforked.side_effect = FsError(errno.EBUSY)
+    bench.queue.add(1, 1)
+    bench.tasks.start(bench.worker.run())
+    await until(lambda: bench.clock.slept)
+    assert not bench.store.calls
+    assert bench.queue.waiting

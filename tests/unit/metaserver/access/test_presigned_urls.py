@@ -51,6 +51,7 @@ from keelfs.protos import admin_pb2, dump_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
 from tests.kit.client.manual_threads import contents
+from tests.kit.servers.disk_images import add_foreign_mark
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import mkdir
 from tests.kit.servers.stream_peer import Peer, ino_of
@@ -364,6 +365,16 @@ async def test_only_the_service_deletes_objects_and_only_if_it_owns_the_store(sc
     ownership.write(scene.store, "vol", ownership.Owner(scene.site.server.cluster_id, scene.uuid))
     await until(lambda: not list(reads.pending_deletions(state)))
     assert not list(scene.store.list("vol/chunks/"))
+
+
+async def test_the_service_deletes_nothing_while_the_store_has_another_history(scene: Scene) -> None:
+    ino, server = await scene.file(scene.home), scene.site.server
+    await scene.pack({ino: b"data"})
+    ownership.write(scene.store, "vol", ownership.Owner(server.cluster_id, scene.uuid))
+    await add_foreign_mark(scene.store, ownership.OwnerId(server.cluster_id, scene.uuid))
+    await scene.truncate(ino, 0)
+    await until(lambda: list(server.leader_state.marks.forked()))
+    assert len(list(reads.pending_deletions(server.store))) == len(list(scene.store.list("vol/chunks/"))) == 1
 
 
 @with_faults

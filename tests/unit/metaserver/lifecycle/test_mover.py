@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import threading
@@ -29,6 +30,7 @@ from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.rpc.admin_client import AdminClient
 from tests.kit.real.cluster import keelfs
+from tests.kit.servers.disk_images import add_foreign_mark
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.stores.fake_store import Call
 from tests.kit.stores.object_servers import CREDENTIALS
@@ -461,3 +463,14 @@ async def test_a_move_policy_requires_a_valid_storage_class_and_store_credential
         await site.harness.make_volume("local")
         with pytest.raises(grpc.RpcError, match="no storage classes"):
             await site.stub.SetPolicy(policy_pb2.SetPolicyRequest(volume="local", policy=ARCHIVE))
+
+
+@pytest.mark.full
+async def test_nothing_is_archived_while_the_store_has_another_history(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        volume = await site.stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))
+        settings = json.loads(volume.settings_json)
+        with closing(open_store(settings["store"])) as store:
+            await add_foreign_mark(store, ownership.OwnerId(volume.owner, settings["uuid"]))
+        assert (await site.run()).not_moved == {NotMoved.FAILED: len(DATA)}
+        assert "GLACIER" not in classes(s3)
