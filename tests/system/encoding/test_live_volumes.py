@@ -81,7 +81,8 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
     server.keelfs("backup", "run", url)
     with contextlib.closing(open_store(store)) as object_store:
-        objects = {listed.key: bytes(object_store.get(listed.key)) for listed in object_store.list("") if name in listed.key}
+        keys = [listed.key for listed in object_store.list("") if name in listed.key and listed.size]  # marks come and go
+        objects = {object_key: bytes(object_store.get(object_key)) for object_key in keys}
     dump = (home / f"{name}.dump").read_bytes()
     backups = [path.read_bytes() for path in (home / "backups").rglob("[!.]*") if path.is_file()]
     assert backups

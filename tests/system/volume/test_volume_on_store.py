@@ -13,6 +13,7 @@ from typing import cast
 
 import pytest
 
+from keelfs.objects.sharing import is_mark
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster
 from tests.kit.stores.object_servers import RADOS_PROGRAMS, Bucket, Folder, Processes, Store, start_moto, start_radosgw
@@ -153,16 +154,19 @@ def test_an_open_file_keeps_its_data_when_a_rename_replaces_it(volume: Cluster, 
 
 
 def test_the_objects_of_deleted_files_are_removed(volume: Cluster, store: Store, folder: Path) -> None:
+    def new_keys() -> set[str]:
+        return {key for key in store.keys().keys() - before.keys() if not is_mark(key)}
+
     before = store.keys()
     (folder / "kept").write_bytes(kept_data := noise(3 * BLOCK, 7))
-    kept_keys = store.keys().keys() - before.keys()
+    kept_keys = new_keys()
     assert len(kept_keys) == 3
     (folder / "gone").write_bytes(noise(5 * BLOCK, 8))
     (folder / "replaced").write_bytes(noise(2 * BLOCK, 9))
     os.truncate(folder / "replaced", 0)
     os.unlink(folder / "gone")
     # Objects of other tests may be deleted at the same time, so compare only the new keys.
-    wait_for(lambda: store.keys().keys() - before.keys() == kept_keys, "the objects of deleted files to go")
+    wait_for(lambda: new_keys() == kept_keys, "the objects of deleted files to go")
     assert reread(volume, folder / "kept") == kept_data
 
 
