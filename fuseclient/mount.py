@@ -270,7 +270,7 @@ async def _serve_parts(
         is_proven=worker is not None and worker.is_proven,
         write_log=None if worker is None else worker.tree.top.write_log,
     )
-    store, data, reservation, _ = parts
+    store, data, reservation = parts.store, parts.data, parts.reservation
     files = _file_system(config, options, meta, data, reservation)
     status = StoringStatus(VolumeClient(meta, files, files))
     await stack.enter_async_context(status.serving(config.status_socket))
