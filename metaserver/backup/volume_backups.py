@@ -24,7 +24,7 @@ import math
 from collections.abc import AsyncIterator, Iterator
 from functools import lru_cache
 from itertools import islice, takewhile
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from keelfs.base.events import wait_at_most
 from keelfs.base.paced import paced
@@ -44,7 +44,6 @@ from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, Earlier, Latest, description_from
 from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
 from keelfs.metaserver.backup.retention import AgedBackup
-from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
@@ -109,11 +108,18 @@ class _Unlisted(NamedTuple):
     about: admin_pb2.Backup
 
 
+class Forks(Protocol):
+    """The part of MarkWatch (data/mark_watch.py) that keeps the backups of a forked volume."""
+
+    def refuse_if_forked(self, volume: Volume) -> None: ...
+    async def may_expire_backups(self, number: int) -> bool: ...
+
+
 class VolumeBackups:
     """Makes the volumes' backups during one leadership. `errors` has the reason for each volume whose last backup failed."""
 
     def __init__(
-        self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable, marks: MarkWatch
+        self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable, marks: Forks
     ) -> None:
         self._resources = resources
         self._txn = resources.store

@@ -134,7 +134,7 @@ class MarkWatch:
 
     # --- the turns of mounts ---
 
-    def take_turn(self, session: LiveSession, *, is_leaving: bool) -> pb.MarkTurn:
+    def take_turn(self, session: LiveSession, *, is_leaving: bool) -> pb.MarkTurn.ValueType:
         """Decide whether a mount records the volume's position now. The last one to leave need not wait, as none follows."""
         volume, now_s = session.volume, self._resources.clock()
         if self._recorded.get(volume) == self._current(volume):

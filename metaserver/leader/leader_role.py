@@ -157,7 +157,7 @@ class LeaderAuthority(Authority):
     def judge_marks(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
         return self.background.marks.judge_for_mount(session, positions)
 
-    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn:
+    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn.ValueType:
         return self.background.marks.take_turn(session, is_leaving=is_leaving)
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:

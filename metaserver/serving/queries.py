@@ -93,7 +93,7 @@ class Authority:
         """Judge the marks in the volume's store, as MarkWatch.judge_for_mount does. By default, refuse."""
         raise FsError(errno.EAGAIN, "this node cannot tell which positions are lost")
 
-    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn:
+    def offer_mark(self, session: LiveSession, *, is_leaving: bool) -> meta_pb2.MarkTurn.ValueType:
         return meta_pb2.MARK_TURN_NEEDLESS
 
     def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:

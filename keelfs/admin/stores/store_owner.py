@@ -193,7 +193,7 @@ def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
 def _marks(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> marks.Marks:
     settings = VolumeSettings.parse(volume.settings_json)
     owner_id = OwnerId(volume.owner or client.members().cluster_id, settings.uuid)
-    return marks.Marks(partial(nullcontext, store), settings.objects(volume.name).prefix, owner_id)
+    return marks.Marks(lambda: nullcontext(store), settings.objects(volume.name).prefix, owner_id)
 
 
 async def _judge(client: AdminClient, volume: str, positions: Sequence[bytes]) -> marks.Verdict:
