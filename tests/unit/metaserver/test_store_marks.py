@@ -13,9 +13,10 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node import cluster_view, node_directory
+from keelfs.admin.node import cluster_view, image_download, node_directory
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.node.health import judge
+from keelfs.admin.node.node_settings import complete
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError, FsError
@@ -36,7 +37,6 @@ from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, deletable, detach, remove
 from tests.unit.metaserver.raft_nodes import grown_cluster
-from tests.unit.metaserver.test_forks import node, restored, save
 
 pytestmark = [pytest.mark.usefixtures("short_grace"), pytest.mark.full]
 
@@ -61,6 +61,13 @@ async def bucket(tmp_path: Path) -> Bucket:
 
 def server(data: Path, *, has_keys: bool = True) -> AbstractAsyncContextManager[Harness]:
     return serving(data, volume=False, delete_delay_s=0.0, buckets=BucketKeys() if has_keys else None)
+
+
+@asynccontextmanager
+async def node(data: Path) -> AsyncIterator[Harness]:
+    async with serving(data, volume=False, name="n1", peer_listen="127.0.0.1:0") as site:
+        await until(lambda: site.server.leader_state)
+        yield site
 
 
 @asynccontextmanager
@@ -247,10 +254,12 @@ async def test_a_store_that_hangs_delays_no_change_and_no_stop(
 
 async def test_restarts_restores_and_recoveries_need_no_further_confirmation(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original") as site:
-        await save(site, tmp_path / "image")
+        await ask(site, lambda client: image_download.download(client.save_image(), tmp_path / "image"))
         await write(bucket, site, 2)
         await require_unforked(bucket, site)
-    async with restored(tmp_path / "image", tmp_path / "restored") as site:
+    settings = complete(name="n1", listen="127.0.0.1:100")
+    await asyncio.to_thread(node_directory.restore, tmp_path / "image", tmp_path / "restored", settings)
+    async with node(tmp_path / "restored") as site:
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.ASKED))
         async with site.server.resources.pressure.paused():
             clone_disk(tmp_path / "restored", tmp_path / "survivor")
@@ -258,6 +267,7 @@ async def test_restarts_restores_and_recoveries_need_no_further_confirmation(buc
         await require_unforked(bucket, site)
     await asyncio.to_thread(node_directory.recover_alone, tmp_path / "survivor")
     async with node(tmp_path / "survivor") as site:
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.ASKED))
         await require_unforked(bucket, site)
 
 
