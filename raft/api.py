@@ -210,6 +210,9 @@ class ClusterControl(Protocol):
     def links(self) -> dict[str, LinkCounts]:
         """Return the TCP statistics of the open connections to other nodes, by node name."""
 
+    def refusals(self) -> dict[str, str]:
+        """Return a sentence for each member that is not connected because one of the two nodes refuses the other."""
+
     def record_wait(self, wait: Wait, seconds: float) -> None:
         """Record a wait that affects this node's fitness to lead and that only the caller can measure.
 

@@ -355,6 +355,9 @@ class ClusterReplicator:
     def links(self) -> dict[str, LinkCounts]:
         return self._transport.links()
 
+    def refusals(self) -> dict[str, str]:
+        return self._transport.refusals()
+
     def record_wait(self, wait: Wait, seconds: float) -> None:
         self._node.fitness.waits.record(wait, seconds)
 

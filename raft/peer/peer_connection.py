@@ -64,6 +64,14 @@ class ConnectionState(enum.Enum):
     CLOSED = "closed"
 
 
+class Refusal(enum.Enum):
+    """Whether this side has ended a connection because the two nodes do not accept each other."""
+
+    NONE = enum.auto()
+    SENT = enum.auto()
+    TLS = enum.auto()  # either side may have objected
+
+
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
     queue_bytes_max: int = 64 << 20  # the limit of the send queue
@@ -123,6 +131,7 @@ class PeerConnection(asyncio.Protocol):
         self.serial = 0
         self.close_reason = "the other side closed it"
         self.faulted = False  # the connection was closed because of the peer's error
+        self.refusal = Refusal.NONE
         self.address = "?"
         self.last_contact_at = clock()
         self.pinged_at = clock()
@@ -225,7 +234,7 @@ class PeerConnection(asyncio.Protocol):
             self._receive(data)
         except TlsFailed as failure:
             self._flush_tls()
-            self._linger(str(failure), discard_input=True)
+            self._linger(Refusal.TLS, str(failure), discard_input=True)
         except WireError as error:
             self.refuse(PeerRefusal(Reason.PROTOCOL, str(error)), discard_input=True)
         self._owner.drained()
@@ -342,9 +351,9 @@ class PeerConnection(asyncio.Protocol):
             return
         if self._tls is None or self._tls.established:
             self._write(encode(refusal))
-        self._linger(refusal.detail, discard_input=discard_input)
+        self._linger(Refusal.SENT, refusal.detail, discard_input=discard_input)
 
-    def _linger(self, reason: str, *, discard_input: bool) -> None:
+    def _linger(self, refusal: Refusal, reason: str, *, discard_input: bool) -> None:
         if self.state in (ConnectionState.CLOSED, ConnectionState.LINGERING):
             self.abort(self.close_reason)
             return
@@ -354,6 +363,7 @@ class PeerConnection(asyncio.Protocol):
             discard_input,
             True,
         )
+        self.refusal = refusal
         self._half_close()
 
     def _half_close(self) -> None:

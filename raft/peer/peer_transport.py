@@ -40,7 +40,7 @@ from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Addresses, Membership
 from keelfs.raft.peer.peer_admission import HandshakeContext, Reason, is_admissible, judge, reported_disk
 from keelfs.raft.peer.peer_book import PeerBook
-from keelfs.raft.peer.peer_connection import ConnectionLimits, ConnectionState, PeerConnection
+from keelfs.raft.peer.peer_connection import ConnectionLimits, ConnectionState, PeerConnection, Refusal
 from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
 from keelfs.raft.peer.peer_wire import Hello, PeerRefusal, encode
 from keelfs.tls.certificates import CertificateError, Principal
@@ -109,6 +109,7 @@ class PeerTransport:
             raise CertificateError(f"{tls.cert}: it is the certificate of {principal}; node {name} needs one of its own")
         # The peers that have refused this node, by name. An entry is removed when the peer accepts a connection.
         self.refused_by: dict[str, PeerRefusal] = {}
+        self._refusals: dict[str, str] = {}  # how the last handshake with a member was refused, by either side
         self._identity = identity
         self._name = name
         self._contexts = contexts_of(tls) if tls is not None else None
@@ -161,6 +162,10 @@ class PeerTransport:
     def links(self) -> dict[str, LinkCounts]:
         return {name: counts for name, connection in self._open.items() if (counts := connection.counts())}
 
+    def refusals(self) -> dict[str, str]:
+        """Return a sentence for each member that is not connected because one of the two nodes refuses the other."""
+        return dict(self._refusals)
+
     def state_format(self, name: str) -> int:
         """Return the state format that a node has announced in its Hello, or 0 if it is not connected."""
         connection = self._open.get(name)
@@ -181,6 +186,7 @@ class PeerTransport:
         """Dial new members and disconnect removed ones, after a change of the membership."""
         membership = self._consensus.known_members()
         peer_names = self._others(membership)
+        self._refusals = {name: text for name, text in self._refusals.items() if name in membership}
         for name in self._dialers.keys() - peer_names:
             self._dialers.pop(name).stop()
         for name in sorted(peer_names - self._dialers.keys()):
@@ -279,6 +285,7 @@ class PeerTransport:
                 raise
             await outcome
         except (OSError, ValueError) as error:  # a timeout is an OSError, and an invalid host name a ValueError
+            self._refusals.pop(name, None)
             if self._log_throttle.due("unreachable", name, address):
                 log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
         finally:
@@ -364,6 +371,7 @@ class PeerTransport:
         self._strangers.pop(connection, None)
         self._open[name] = connection
         self.refused_by.pop(name, None)
+        self._refusals.pop(name, None)
         if name in self._dialers:
             self._dialers[name].connected()
         self._finish_dial(connection)
@@ -384,6 +392,7 @@ class PeerTransport:
             return  # without TLS, a peer can refuse this node before it has identified itself
         reason, detail = _printable(refusal.reason), _printable(refusal.detail)
         self.refused_by[peer] = PeerRefusal(reason, detail)
+        self._note_refusal(peer, f"{peer} refuses {self._name}: {detail}")
         if self._log_throttle.due("refused by", peer, reason):
             log.warning("node %s refuses this node (%s): %s", peer, reason, detail)
 
@@ -395,6 +404,7 @@ class PeerTransport:
         if hello is not None and self._open.get(hello.name) is connection:
             self._on_disconnected(hello.name)
         elif connection.faulted:
+            self._note_fault(connection)
             peer_label = f"node {connection.peer}" if connection.peer is not None else "a connection"
             if self._log_throttle.due(
                 "fault", connection.peer or connection.address.rpartition(":")[0], connection.close_reason
@@ -402,6 +412,21 @@ class PeerTransport:
                 log.warning("%s at %s was refused: %s", peer_label, connection.address, connection.close_reason)
         if not self._all:
             self._all_closed.set()
+
+    def _note_fault(self, connection: PeerConnection) -> None:
+        # Prefer the dialed name, because another node may have answered at that member's address.
+        peer, reason = connection.dialed or connection.peer or "", _printable(connection.close_reason)
+        match connection.refusal:
+            case Refusal.SENT:
+                self._note_refusal(peer, f"{self._name} refuses {peer}: {reason}")
+            case Refusal.TLS:
+                self._note_refusal(peer, f"{self._name} is refused a TLS session with {peer}: {reason}")
+            case Refusal.NONE:  # a timeout
+                self._refusals.pop(peer, None)
+
+    def _note_refusal(self, peer: str, text: str) -> None:
+        if peer in self._consensus.known_members() and peer not in self._open:
+            self._refusals[peer] = text
 
     # -- time --------------------------------------------------------------------------------------------------------------
 

@@ -174,6 +174,9 @@ class FakeReplicator:
     def links(self):
         return {}
 
+    def refusals(self):
+        return {}
+
     def record_wait(self, wait, seconds): ...
 
     def abstain(self):

@@ -325,9 +325,11 @@ async def test_a_wiped_disk_is_refused_until_its_node_is_added_again(caplog: pyt
     await until(lambda: sum(e[0] == "refused" for e in wiped.events) >= 3)
     assert sum("refuses this node" in r.message for r in caplog.records) == 1, "it is logged once, not with every attempt"
     assert wiped.count("connected") == 0
+    await until(lambda: a.transport.refusals().get("n2", "").startswith("n1 refuses n2: the disk of n2 is not the one"))
     a.set_members([a], index=5)
     a.set_members([a, wiped], index=6)
     await until(lambda: a.is_connected("n2") and wiped.is_connected("n1"))
+    assert a.transport.refusals() == {}
 
 
 @on_both_loops
@@ -343,7 +345,9 @@ async def test_an_old_copy_of_a_disk_is_refused() -> None:
     assert copy.book.start == b.book.start
     await until(lambda: ("n1", Reason.OLD_DISK) in copy.refusals())
     assert copy.count("connected") == 0
+    assert copy.transport.refusals()["n1"].startswith("n1 refuses n2: the disk of n2 is an old copy")
     await copy.transport.close()
+    await until(lambda: not a.transport.refusals())  # a node that was stopped is silent, not refused
     b = await b.restart()  # the original disk is still accepted
     await until(lambda: a.is_connected("n2") and b.is_connected("n1"))
 
