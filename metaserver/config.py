@@ -10,6 +10,7 @@ from keelfs.base.exit_codes import ServerExitCode
 from keelfs.metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from keelfs.metaserver.buckets import Buckets
@@ -72,6 +73,8 @@ class ServerConfig:
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store while this node leads; the admin address is appended
     # Runs the dashboard, which serves browsers on the admin port. The admin address and a socket are appended.
     dashboard_command: tuple[str, ...] = ()
+    # Returns the level and the worst problem of the mirror at this node's admin address, for its source. Blocks.
+    judge: Callable[[ServerConfig, str], tuple[str, str]] | None = None
     buckets: Buckets | None = None  # for volumes with presigned URLs
 
     def validate(self) -> None:

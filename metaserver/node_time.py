@@ -24,6 +24,8 @@ from keelfs.base.time_of_day import JUMP_NS, following
 _log = get_logger(__name__)
 
 DOUBT_NS: Final = 3600 * 10**9
+#: An idle cluster logs an entry this often, because a restart sets the steady time back to that of the last entry.
+IDLE_ENTRY_S: Final = 600.0
 _APPLIED_MAX: Final = 600
 _AFTER_ELECTION_S: Final = 10.0  # a new leader serves its returning clients first
 

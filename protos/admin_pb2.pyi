@@ -2289,6 +2289,26 @@ class Evidence(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RefusalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SYNC_S_FIELD_NUMBER: _builtins.int
     SYNC_PENDING_S_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
@@ -2301,6 +2321,7 @@ class Evidence(_message.Message):
     MIRROR_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     RIVAL_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2333,6 +2354,10 @@ class Evidence(_message.Message):
     def links(self) -> _containers.MessageMap[_builtins.str, Global___LinkEvidence]:
         """The connections to the other nodes, by name. Only the leader sets this."""
 
+    @_builtins.property
+    def refusals(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each member that it refuses or is refused by, a sentence that says who refuses whom, and why."""
+
     def __init__(
         self,
         *,
@@ -2348,10 +2373,11 @@ class Evidence(_message.Message):
         mirror: _changelog_pb2.MirrorStatusReply | None = ...,
         links: _abc.Mapping[_builtins.str, Global___LinkEvidence] | None = ...,
         rival: _builtins.str = ...,
+        refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3807,7 +3833,7 @@ class BackupStatus(_message.Message):
     since_s: _builtins.int
     """When the backups were set up."""
     lag_ms: _builtins.int
-    """The age of the oldest change that the store lacks, at most the time since the election."""
+    """The age of the oldest change that the store lacks. It is 0 only if the leader knows that the store lacks none."""
     error: _builtins.str
     """Why the last write failed. Empty if it succeeded."""
     has_state: _builtins.bool

@@ -839,7 +839,7 @@ class MirrorStatusReply(_message.Message):
     source_index: _builtins.int
     """The last index that the source has reported as applied, or 0 before the first contact."""
     lag_ms: _builtins.int
-    """How much older this state is than the source's was at the last contact."""
+    """The age of the oldest change that this state lacks. While the source does not answer, this is an upper bound."""
     silent_ms: _builtins.int
     """The time since the last contact with the source."""
     trouble: _builtins.str
@@ -855,7 +855,7 @@ class MirrorStatusReply(_message.Message):
     data_index: _builtins.int
     """The source's index up to which that store has all data, or 0 before the first complete copy."""
     data_lag_ms: _builtins.int
-    """How much older `data_index` is than `index`."""
+    """The same as `lag_ms`, for the changes after `data_index`."""
     pending_bytes: _builtins.int
     """The size of the data that remains to be copied, as last reported."""
     lost_blocks: _builtins.int
@@ -1310,6 +1310,8 @@ class KnownMirror(_message.Message):
     COVERS_FIELD_NUMBER: _builtins.int
     LACKS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The mirror's cluster ID."""
     admins: _builtins.str
@@ -1319,9 +1321,9 @@ class KnownMirror(_message.Message):
     behind: _builtins.int
     """The number of log entries that it lacks."""
     lag_ms: _builtins.int
-    """The time span of the changes that it lacks. Without `has_reported`, this is an upper bound."""
+    """The age of the oldest change whose metadata or data it lacks. Without `has_reported`, this is an upper bound."""
     silent_ms: _builtins.int
-    """The time since its last report to this leader, or else since the election."""
+    """The time since its last report. Without `has_reported`, this is a lower bound."""
     has_reported: _builtins.bool
     """Whether it has reported to this leader."""
     lapsed: _builtins.bool
@@ -1336,6 +1338,10 @@ class KnownMirror(_message.Message):
     """Whether it has its own store."""
     trouble: _builtins.str
     """Why it does not follow or does not copy data, according to its last report."""
+    health: _builtins.str
+    """The level of its own verdict, as in ReportRequest."""
+    problem: _builtins.str
+    """The worst problem of that verdict."""
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes for which that store has all data up to `index`. "*" means all."""
@@ -1362,10 +1368,12 @@ class KnownMirror(_message.Message):
         covers: _abc.Iterable[_builtins.str] | None = ...,
         lacks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         trouble: _builtins.str = ...,
+        health: _builtins.str = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "through", b"through", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "health", b"health", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "problem", b"problem", "silent_ms", b"silent_ms", "site", b"site", "through", b"through", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1488,6 +1496,9 @@ class ReportRequest(_message.Message):
     TROUBLE_FIELD_NUMBER: _builtins.int
     USED_VOLUME_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
+    METADATA_INDEX_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The mirror's cluster ID."""
     admins: _builtins.str
@@ -1514,6 +1525,12 @@ class ReportRequest(_message.Message):
     """Why it does not follow, or does not copy data."""
     used_volume: _builtins.int
     """The ID of the volume to which `used` refers."""
+    metadata_index: _builtins.int
+    """The index up to which it has the metadata."""
+    health: _builtins.str
+    """The level of its own verdict: "ok", "unknown", "degraded" or "down". Empty if it makes none."""
+    problem: _builtins.str
+    """The worst problem of that verdict."""
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes for which that store has all data up to `index`. "*" means all."""
@@ -1545,10 +1562,13 @@ class ReportRequest(_message.Message):
         trouble: _builtins.str = ...,
         used_volume: _builtins.int = ...,
         used: _abc.Iterable[_builtins.int] | None = ...,
+        metadata_index: _builtins.int = ...,
+        health: _builtins.str = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source_cluster", b"source_cluster", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "cluster", b"cluster", "covers", b"covers", "health", b"health", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "metadata_index", b"metadata_index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "problem", b"problem", "site", b"site", "source_cluster", b"source_cluster", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1564,6 +1584,8 @@ class ReportReply(_message.Message):
     USED_RECORDED_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    METADATA_LAG_MS_FIELD_NUMBER: _builtins.int
     lapsed: _builtins.bool
     """Whether the mirror was offline or behind for so long that the source no longer keeps deleted data for it."""
     used_recorded: _builtins.bool
@@ -1572,6 +1594,10 @@ class ReportReply(_message.Message):
     """The ID of the source."""
     admins: _builtins.str
     """The source's current admin addresses."""
+    lag_ms: _builtins.int
+    """The age of the oldest change after the report's `index`, or 0 if there is none."""
+    metadata_lag_ms: _builtins.int
+    """The same for its `metadata_index`."""
     def __init__(
         self,
         *,
@@ -1579,12 +1605,16 @@ class ReportReply(_message.Message):
         used_recorded: _builtins.bool = ...,
         cluster: _builtins.str = ...,
         admins: _builtins.str = ...,
+        lag_ms: _builtins.int | None = ...,
+        metadata_lag_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "lag_ms", b"lag_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster", b"cluster", "lapsed", b"lapsed", "used_recorded", b"used_recorded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms", "admins", b"admins", "cluster", b"cluster", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "metadata_lag_ms", b"metadata_lag_ms", "used_recorded", b"used_recorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__lag_ms: _TypeAlias = _typing.Literal["lag_ms"]  # noqa: Y015
+    _WhichOneofArgType__lag_ms: _TypeAlias = _typing.Literal["_lag_ms", b"_lag_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lag_ms) -> _WhichOneofReturnType__lag_ms | None: ...
 
 Global___ReportReply: _TypeAlias = ReportReply  # noqa: Y015
 

@@ -75,6 +75,20 @@ class NoteRehearsal(Op):
     unchecked_backups: int
 
 
+@operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=10,
+    volume="none", sent=None)  # fmt: skip
+class NoteLag(Op):
+    """Tell the next leader that the backups of `cluster` lack the changes since the time of day `since_ns`, or none if it is 0.
+
+    Without `cluster`, the note is about this mirror's own lag. It is then only in the changelog, because the state must stay
+    equal to the source's.
+    """
+
+    cluster: str
+    since_ns: int
+    has_state: bool = False  # the backups have a complete earlier state
+
+
 @operation("set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class SetGroup(Op):

@@ -20,6 +20,7 @@ from keelfs.core.cluster_entry import JoinCatalog as JoinCatalog
 from keelfs.core.cluster_entry import LeaveVolume as LeaveVolume
 from keelfs.core.cluster_entry import MirrorSource as MirrorSource
 from keelfs.core.cluster_entry import MirrorStore as MirrorStore
+from keelfs.core.cluster_entry import NoteLag as NoteLag
 from keelfs.core.cluster_entry import NoteMirror as NoteMirror
 from keelfs.core.cluster_entry import NoteRehearsal as NoteRehearsal
 from keelfs.core.cluster_entry import RaiseFormat as RaiseFormat

@@ -235,6 +235,7 @@ FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster has several (cluster/catalog.py)
 BACKUPS: Final = b"Mbackups"  # where the cluster's backups go, and their key (cluster/backups.py)
 REHEARSAL: Final = b"Mrehearsal"  # the result of the last rehearsal of a restore
+BACKUP_LAG: Final = b"Mlag"  # since when the backups lack changes, while they are stalled
 AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a move from a group with higher versions
 
 MOVES: Final = MOVE + b"v"

@@ -12,15 +12,13 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node import cluster_view
+from keelfs.admin.node import cluster_view, own_verdict
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import NODE_NOTES, Level, ProblemKind
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, in_daemon_thread
-from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metrics.metric import Metric, MetricGroup
-from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from keelfs.metaserver.config import ServerConfig
@@ -58,13 +56,7 @@ METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
 
 def _check_health(config: ServerConfig, own_address: str) -> HealthVerdict:
     """Ask the nodes, and judge this node's Raft group. The first group's verdict also covers the cluster as a whole."""
-    tls = ClientTlsFiles.from_options(str(config.tls.ca), str(config.tls.cert), str(config.tls.key)) if config.tls else None
-    fetch_view = cluster_view.query_all_groups if config.group == FIRST else cluster_view.query_group
-
-    def connect(address: str) -> contextlib.closing[AdminClient]:
-        return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=tls, insecure=config.insecure))
-
-    view = fetch_view([own_address], connect)
+    view = own_verdict.view_from_node(config, own_address, all_groups=config.group == FIRST)
     group_verdict, cluster_verdict = judge(view.groups[0]), judge(view)
     cross_group = [problem for problem in cluster_verdict.problems if problem.kind is ProblemKind.MIRROR_LACKS_GROUP]
     return group_verdict._replace(level=cluster_verdict.level, problems=(*group_verdict.problems, *cross_group))

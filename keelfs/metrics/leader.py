@@ -368,6 +368,7 @@ CATALOG: Final[MetricGroup[Server, Catalog]] = MetricGroup(
 
 class _Mirror(NamedTuple):
     lag_s: float
+    data_lag_s: float
     is_halted: bool
     copying: Mapping[str, Any]  # the status of the data copy; empty if the mirror has no store of its own
     is_whole: bool
@@ -377,10 +378,9 @@ def _mirror(server: Server) -> _Mirror | None:
     state, record = server.leader_state, mirror.find(server.store)
     if not isinstance(state, MirrorState) or record is None:
         return None
-    follower = state.follower
-    lag_s = follower.behind_ns(record) / 1e9 + follower.silent_s
+    lags, is_halted = state.lag.of(record), bool(record.halted) or state.follower.source_report.needs_copy
     is_whole = record.store is not None and record.store.whole
-    return _Mirror(lag_s, bool(record.halted) or follower.source_report.needs_copy, state.copying.status(record), is_whole)
+    return _Mirror(lags.metadata_ms / 1000, lags.data_ms / 1000, is_halted, state.copying.status(record), is_whole)
 
 
 MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
@@ -389,7 +389,7 @@ MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
         Metric(
             "keelfs_mirror_lag_seconds",
             "gauge",
-            "How far the metadata may be behind the source. It also grows while the source is silent.",
+            "The age of the oldest change that the metadata lacks, or may lack while the source is silent.",
             lambda status: status.lag_s,
         ),
         Metric(
@@ -401,8 +401,8 @@ MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
         Metric(
             "keelfs_mirror_data_lag_seconds",
             "gauge",
-            "How far the mirror's own store is behind its metadata, once the first copy is complete.",
-            lambda status: status.copying["data_lag_ms"] / 1000 if status.is_whole else None,
+            "The same for the mirror's own store, once the first copy is complete.",
+            lambda status: status.data_lag_s if status.is_whole else None,
         ),
         Metric(
             "keelfs_mirror_data_pending_bytes",

@@ -195,9 +195,10 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
         return admin_pb2.BackupStatus(error=f"{damage}; run `keelfs fsck --repair`")
     if settings.store:
         status.archive, status.store, status.key_id = settings.archive, settings.store, key_id(settings.secret)
-        status.since_s, status.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
+        status.since_s, status.lag_ms = settings.since_s, archiver.lag_ms
         status.error, status.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
-        status.has_state, status.intended_store = leader_state.audits.has_state, mirror.intended_backup_store(resources.store)
+        status.has_state = leader_state.audits.has_state or archiver.had_state
+        status.intended_store = mirror.intended_backup_store(resources.store)
         status.rehearsed_s, status.rehearsal_error = rehearsal.at_s, rehearsal.error
         status.rehearsal_warning = leader_state.rehearsals.trouble or rehearsal.warning
         status.unchecked_backups = rehearsal.unchecked_backups

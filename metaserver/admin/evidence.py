@@ -37,6 +37,7 @@ async def collect(
 ) -> admin_pb2.Evidence:
     evidence = resources.vitals.evidence()
     evidence.leader_silent_s = resources.replicator.alone_s()
+    evidence.refusals.update(resources.replicator.refusals())
     with contextlib.suppress(OSError):  # the disk probe reports disk errors
         evidence.disk_full = bool(resources.pressure.full) or space.room_bytes(resources) < resources.config.reserve_bytes
     if resources.changelog is not None:

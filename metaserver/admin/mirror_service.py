@@ -100,7 +100,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         follower = leader_state.follower
         complete = self._has_reached_fence(follower)
         if not complete and not request.force:
-            await self._require_small_lag(follower)
+            await self._require_small_lag(leader_state)
         # Fence the source even if its fence record has already arrived here, because the source may since have become the owner
         # again (`_take_back`).
         if not request.force and await self._fence_source(mirror_info, follower):
@@ -170,24 +170,25 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EIO, "damaged", str(error)) from error
         return changelog_pb2.FollowOwnerReply(index=index)
 
-    async def _require_small_lag(self, follower: Follower) -> None:
+    async def _require_small_lag(self, leader_state: MirrorState) -> None:
         """Raise AdminError if this mirror is still far behind after a short wait.
 
         Once fenced, a live source accepts no writes, so the outage would last until the mirror has caught up.
         """
         until_s = self._resources.clock() + _LAG_WAIT_S
-        while (lag_s := self._lag_s(follower)) > promotion.LATE_MAX_S:
+        while (lag_s := self._lag_s(leader_state)) > promotion.LATE_MAX_S:
             if self._resources.clock() < until_s:  # after a long pause, the first status from the source is briefly outdated
                 await asyncio.sleep(_POLL_S)
                 continue
             text = f"this mirror is {lag_s} s behind, and its source would accept no writes until it has caught up"
             raise AdminError(errno.EAGAIN, "behind", f"{text}. Nothing was changed; try again later, or use --force")
 
-    def _lag_s(self, follower: Follower) -> int:
+    def _lag_s(self, leader_state: MirrorState) -> int:
         """How many seconds this mirror is behind its source; 0 when the source cannot be reached."""
-        index, now_ns = mirror.complete_up_to(self._txn)
-        report = follower.source_report
-        return 0 if report.trouble or report.index <= index else (report.now_ns - now_ns) // 10**9
+        position, report = mirror.find(self._txn), leader_state.follower.source_report
+        if position is None or report.trouble or report.index <= mirror.complete_up_to(self._txn)[0]:
+            return 0
+        return leader_state.lag.of(position).data_ms // 1000
 
     def _has_reached_fence(self, follower: Follower) -> bool:
         """Whether the source is fenced for this cluster and every earlier record is here. Raises AdminError if it is fenced for
@@ -321,23 +322,23 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if isinstance(leader_state, MirrorState):
             return await leader_state.reports.forward_report(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
-        holdings = positions.holdings_in(request)
-        is_current = await leader_state.followed_by.report(
+        reply = await leader_state.followed_by.report(
             request.cluster,
             request.admins,
             request.index,
             request.now_ns,
+            metadata_index=request.metadata_index,
             through=request.through,
             node=request.node,
-            held=holdings,
+            held=positions.holdings_in(request),
             trouble=request.trouble,
+            verdict=(request.health, request.problem),
         )
         async with leader_state.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
-        recorded = await local_uses.record(self._txn, leader_state.writes, request)
-        return changelog_pb2.ReportReply(
-            lapsed=not is_current, used_recorded=recorded, cluster=self._resources.cluster_id(), admins=self._resources.admins()
-        )
+        reply.used_recorded = await local_uses.record(self._txn, leader_state.writes, request)
+        reply.cluster, reply.admins = self._resources.cluster_id(), self._resources.admins()
+        return reply
 
     @answering
     async def Standing(self, request: changelog_pb2.StandingRequest, context: object) -> changelog_pb2.StandingReply:

@@ -124,7 +124,7 @@ def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> l
             return []
         if isinstance(leader_state, LeaderState):
             return list(leader_state.followed_by.statuses())
-        return list(known_mirrors.statuses_from_state(resources.store, resources.last_record()))
+        return list(known_mirrors.statuses_from_state(resources))
     except CorruptState:
         return []
 

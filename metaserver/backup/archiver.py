@@ -18,7 +18,8 @@ Rules:
   restore, or the fsck that it asks for, reports the data that is missing as a result.
 - Each base after a timeline's first is written only once the archived log has reached it. So a base proves how far the log
   went.
-- Only threads wait for the store. Client requests never do.
+- Only threads wait for the store. Client requests never do. A call that the log's upload waits for is sent again if it is late.
+- A leader that cannot read the store cannot find out what it lacks. So a lag of more than a few seconds is logged.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers
-from keelfs.core.cluster import backups, mirror, succession
+from keelfs.core.cluster import backups, formats, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -48,6 +49,8 @@ from keelfs.metaserver.backup.archive import OBJECT_BYTES, Archive, ArchiveDamag
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.replica.backlog import NOTE_LAG_S, Backlog, ChangeTime, has_change
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
@@ -64,6 +67,12 @@ _log = get_logger(__name__)
 INTERVAL_S: Final = 3.0
 #: The leader checks this often that the archive is still its own.
 CHECK_S: Final = 60.0
+#: A call is sent again after each of these waits, because its connection may have gone silent.
+RESEND_S: Final = (2.0, 4.0)
+#: A call without an answer for this long is reported.
+UNANSWERED_S: Final = 10.0
+#: An upload gets one more second for this many bytes.
+_BYTES_PER_S: Final = 1 << 20
 #: The exceptions that a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
@@ -145,7 +154,13 @@ class Archiver:
         self._needed_index = resources.last_record()  # the newest record that a restore needs
         # The archive has all records up to this index, and up to this steady time.
         self._archived_index = self._archived_ns = -1
-        self._behind_since_s = self._clock()
+        self._backlog = Backlog(resources.changelog, resources.time, resources.last_record(), None)
+        self._inherited = backups.noted_lag(self._txn, resources.cluster_id())  # until this leader has examined the store
+        if self._inherited is not None:
+            self._backlog.oldest = ChangeTime(resources.time.steady_ns(), self._inherited.since_ns)
+        self._call_began_s: float | None = (
+            None  # of the store call that the log's upload waits for, plus the time for its bytes
+        )
         self._flush_index = -1  # `flush` waits for this record, so it is uploaded without the usual pause
         self._failures = 0
         self._has_ended = False
@@ -166,7 +181,15 @@ class Archiver:
 
     @property
     def error(self) -> str:
+        waited_s = 0.0 if self._call_began_s is None else self._clock() - self._call_began_s
+        if waited_s > UNANSWERED_S and not self._log_error:
+            return f"their store has not answered for {waited_s:.0f} s"
         return self._log_error or self._base_error
+
+    @property
+    def had_state(self) -> bool:
+        """Whether the previous leader knew of a complete state in a store that this one could not examine yet."""
+        return self._inherited is not None and self._inherited.has_state
 
     def owns_data(self) -> bool:
         """False once a mirror has replaced this cluster."""
@@ -181,9 +204,9 @@ class Archiver:
             return True
 
     @property
-    def lag_s(self) -> float:
-        """The age of the oldest change that the archive lacks. A new leader counts from its election."""
-        return self._clock() - self._behind_since_s if self._needed_index > self._archived_index else 0.0
+    def lag_ms(self) -> int:
+        """The age of the oldest change that the archive lacks. It is 0 only if the archive is known to lack nothing."""
+        return max(self._backlog.lag_ms, 1) if self._needed_index > self._archived_index else 0
 
     def has(self, index: int) -> bool:
         """Whether the archive has all needed records up to this index. Always true while backups are off."""
@@ -217,7 +240,8 @@ class Archiver:
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Schedule an applied entry for upload. An idle leader's housekeeping is only uploaded with the next real change."""
-        if not all(map(_is_idle, items)):
+        if has_change(items):
+            self._backlog.add(machine.last_time(self._txn))
             self.want_all()
 
     def want_all(self) -> None:
@@ -225,7 +249,6 @@ class Archiver:
         was_current = self._needed_index <= self._archived_index
         self._needed_index = self._txn.index_applied
         if was_current:
-            self._behind_since_s = self._clock()
             self._news.notify_all()
 
     def on_settings(self, _item: Item, _: Result) -> None:
@@ -235,7 +258,7 @@ class Archiver:
             self.stalled = None
             self._own_timeline = ("", "")  # a copy of the archive in another store numbers its timelines independently
             self._log_error = self._base_error = ""
-            self._behind_since_s = self._clock()
+            self._backlog.oldest = ChangeTime(self._resources.time.steady_ns())
         self._news.notify_all()
 
     def on_damage(self, index: int) -> None:
@@ -261,7 +284,7 @@ class Archiver:
         ReplicationError or one of FAILURES, in particular if this leader or its cluster was replaced.
         """
         await in_thread(partial(timeline.require_own, may_be_lost=True))
-        has_rival = await self._has_other_writer(timeline.archive, timeline.base)
+        has_rival = await in_thread(self._has_other_writer, timeline.archive, timeline.base)
         await self._resources.replicator.read_barrier()
         return not has_rival
 
@@ -310,7 +333,45 @@ class Archiver:
             raise FsError(errno.EIO, f"the backups are not current: {self._log_error or 'the leader is still writing them'}")
         return self.timeline
 
+    async def note_lags(self, writes: Writes) -> None:
+        """Keep the note on stalled backups in the state up to date, until cancelled."""
+        resources, changelog = self._resources, self._resources.changelog
+        if self._inherited is None and changelog is not None and self.is_on:
+            # The previous leader would have noted an older change, but perhaps not one of its last seconds.
+            recent_ns = resources.time.steady_ns() - int(2 * NOTE_LAG_S * 1e9)
+            await self._backlog.assume_since(recent_ns)
+        while True:
+            lag_ms = self.lag_ms if self.is_on else 0
+            is_stalled, noted = lag_ms > NOTE_LAG_S * 1000, backups.noted_lag(self._txn, resources.cluster_id())
+            since_ns = resources.time.clock_ns() - lag_ms * 1_000_000 if is_stalled else 0
+            note = ops.NoteLag(resources.cluster_id(), since_ns, is_stalled and (self.timeline is not None or self.had_state))
+            last = noted or ops.NoteLag(note.cluster, 0)
+            is_outdated = abs(note.since_ns - last.since_ns) > NOTE_LAG_S * 1e9 or note.has_state != last.has_state
+            if is_outdated and self.owns_data() and formats.of_state(self._txn) >= formats.LAG_NOTES:
+                with contextlib.suppress(ReplicationError):
+                    await writes.call(note)
+            await asyncio.sleep(NOTE_LAG_S / 5)
+
     # --- the log ---
+
+    async def _ask(self, call: Callable[[*_Ts], _T], *arguments: *_Ts, size: int = 0) -> _T:
+        """Run a store call that may be repeated, and return its first outcome. Raises one of FAILURES."""
+        upload_s = size / _BYTES_PER_S
+        self._call_began_s = self._clock() + upload_s
+        attempts: list[asyncio.Future[_T]] = []
+        try:
+            for wait_s in (*RESEND_S, None):
+                attempts.append(in_daemon_thread(partial(_guarded, partial(call, *arguments))))
+                timeout_s = None if wait_s is None else wait_s + upload_s
+                done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+            return done.pop().result()
+        finally:
+            self._call_began_s = None
+            for attempt in attempts:
+                if not attempt.cancel() and not attempt.cancelled():
+                    attempt.exception()  # mark it as retrieved
 
     async def run(self) -> None:
         """Archive the changelog until cancelled."""
@@ -342,11 +403,11 @@ class Archiver:
         await self._register_writer(timeline)
         checked_s = self._clock()
         while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
-            self._settings, self.timeline = settings, timeline
+            self._settings, self.timeline, self._inherited = settings, timeline, None
             began_s = self._clock()
             if began_s - checked_s >= CHECK_S:
-                await in_thread(partial(timeline.require_own, may_be_lost=True))  # an audit restores a lost timeline
-                if await self._has_other_writer(timeline.archive, timeline.base):
+                await self._ask(partial(timeline.require_own, may_be_lost=True))  # an audit restores a lost timeline
+                if await self._ask(self._has_other_writer, timeline.archive, timeline.base):
                     _log.warning("another server writes these backups; if it runs on a copy of this data directory, stop it")
                     return
                 await self._register_writer(timeline)
@@ -371,18 +432,17 @@ class Archiver:
             # Ignore a failure, which the next check retries. Raising here would make it impossible to delete backups from a
             # full store.
             with contextlib.suppress(ObjectStoreError):
-                await in_thread(archive.set_writer, base.group, base.timeline, self._writer)
+                await self._ask(archive.set_writer, base.group, base.timeline, self._writer)
                 self._registered_in = archive.id, base.timeline
 
-    async def _has_other_writer(self, archive: Archive, base: Base) -> bool:
-        """Whether another leader has registered as the writer of this base's timeline since this leader did."""
+    def _has_other_writer(self, archive: Archive, base: Base) -> bool:
+        """Whether another leader has registered as the writer of this base's timeline since this leader did. Blocks."""
         is_registered = self._registered_in == (archive.id, base.timeline)
-        return is_registered and await in_thread(archive.writer, base.group, base.timeline) not in ("", self._writer)
+        return is_registered and archive.writer(base.group, base.timeline) not in ("", self._writer)
 
     async def _upload(self, timeline: Timeline, changelog: Changelog) -> None:
         """Upload all records that exist now."""
         target_index, target_ns = self._txn.index_applied, machine.last_time(self._txn)
-        began_s = self._clock()
         while timeline.end.index < target_index:
             segment, end, size = changelog_pb2.ArchivedSegment(), timeline.end, 0
             while size < OBJECT_BYTES and end.index < target_index and (piece := await changelog.read(*end)) is not None:
@@ -395,15 +455,18 @@ class Archiver:
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
             segment.admins = self._resources.admins()
-            stored_bytes = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
+            stored_bytes = await self._ask(timeline.archive.add_segment, timeline.base, timeline.end.index, segment, size=size)
             timeline.log_bytes += max(stored_bytes, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
+            if self.timeline is timeline and end.index < target_index:
+                await self._backlog.start_after(end.index, 0)
+        if self.timeline is timeline:
+            await self._backlog.start_after(max(target_index, timeline.end.index), target_ns)
         if self.timeline is timeline:
             self.stalled, self._waiting = None, _WaitingStores()
             self._archived_index = max(target_index, timeline.end.index)
             # Later entries may have the same time as the last uploaded one, and their deletions must still wait.
             self._archived_ns = target_ns - 1
-            self._behind_since_s = began_s
             self._log_error = ""
             self._news.notify_all()
 
@@ -431,16 +494,18 @@ class Archiver:
         except ArchiveDamaged:
             self._leave()
             raise
-        await in_thread(archive.load_damaged, self._resources.config.group)
-        end = await in_thread(timeline_end.find_end, archive, self._resources.config.group)
-        is_intact = end is not None and end.is_last and await in_thread(timeline_end.is_in_place, archive, end)
-        if end is not None and await self._has_other_writer(archive, end.base):
+        await self._ask(archive.load_damaged, self._resources.config.group)
+        end = await self._ask(timeline_end.find_end, archive, self._resources.config.group)
+        is_intact = end is not None and end.is_last and await self._ask(timeline_end.is_in_place, archive, end)
+        if end is not None and await self._ask(self._has_other_writer, archive, end.base):
             is_intact = False
         # Confirm the leadership. A deposed leader would mistake its successor's uploads for a diverged history.
         await self._resources.replicator.read_barrier()
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await timeline_end.compare(changelog, end.point)
+            if history is timeline_end.History.HAS_IT and is_own:
+                await self._backlog.start_after(end.point.index, 0)
             is_usable = is_intact and end.base.timeline == newest and not self._is_before_damage(end.base)
             if (
                 history is timeline_end.History.HAS_IT
@@ -466,10 +531,10 @@ class Archiver:
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
-        if not await in_thread(archive.exists):
+        if not await self._ask(archive.exists):
             text = f"{archive.store.url} no longer has this cluster's backups; bring them back, or start over with {_SET_UP}"
             raise ArchiveDamaged(text)
-        *older, newest = await in_thread(archive.timelines, self._resources.config.group) or [""]
+        *older, newest = await self._ask(archive.timelines, self._resources.config.group) or [""]
         if await self._is_replaced(archive, older, newest):
             self._leave()  # at once, because the next call can fail or hang
             if await self._stop_clone(archive, newest):
@@ -530,7 +595,7 @@ class Archiver:
         return timeline
 
     def _leave(self) -> None:
-        self.timeline, self._archived_index, self._archived_ns = None, -1, -1
+        self.timeline, self._archived_index, self._archived_ns, self._inherited = None, -1, -1, None
 
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
         """Handle a full archive store: let the waiting deletions proceed in all stores that are full, and set `stalled`."""
@@ -613,12 +678,6 @@ class Archiver:
             finally:
                 if not writing.cancel() and not writing.cancelled():
                     writing.exception()  # mark it as retrieved, in case another error has ended the context
-
-
-def _is_idle(item: Item) -> bool:
-    op = item.op
-    kind = type(op)
-    return kind is ops.NoteMirror or kind is ops.NoteRehearsal or (kind is ops.Reap and op == ops.Reap((), 1))
 
 
 # --- in threads ---

@@ -30,6 +30,7 @@ from keelfs.metaserver.lifecycle.move_checks import FileUsers
 from keelfs.metaserver.lifecycle.mover import Mover
 from keelfs.metaserver.lifecycle.runner import PolicyRunner
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.node_time import IDLE_ENTRY_S
 from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -39,8 +40,6 @@ from keelfs.objects.garbage import is_kept
 from keelfs.raft.errors import ReplicationError
 
 _DELETES_INTERVAL_S: Final = 2.0
-#: An idle cluster logs an entry this often, because a restart sets the steady time back to that of the last entry.
-_IDLE_ENTRY_S: Final = 600.0
 _NEVER: Final = (1 << 63) - 1
 
 
@@ -119,7 +118,7 @@ class BackgroundWork:
     async def _log_time(self) -> None:
         while True:
             index = self._resources.store.index_applied
-            await asyncio.sleep(_IDLE_ENTRY_S)
+            await asyncio.sleep(IDLE_ENTRY_S)
             if self._resources.store.index_applied == index:
                 with contextlib.suppress(ReplicationError):
                     await self._writes.call(Reap((), 1))  # a no-op that only records the time

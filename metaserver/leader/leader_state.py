@@ -46,7 +46,6 @@ from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.raft.errors import ReplicationError
 
 _ENTRIES_IN_PROGRESS: Final = 4
-_MIRRORS_INTERVAL_S: Final = 1.0
 
 
 class LeaderState(ElectedState, WriteConditions):
@@ -173,12 +172,13 @@ class LeaderState(ElectedState, WriteConditions):
         tasks.start("catalog", self.catalog.run)
         self.moving.start()
         tasks.start("backup of the log", self.archiver.run)
+        tasks.start("lag of backups", partial(self.archiver.note_lags, self.writes))
         tasks.start("bases of backups", self.archiver.renew_bases)
         tasks.start("audits of backups", self.audits.run)
         tasks.start("earlier backups", self.volume_backups.run)
         tasks.start("rehearsals", self.rehearsals.run)
         tasks.start("held deletions", self.held_deletions.run)
-        tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.update_lapsed)
+        tasks.start("mirrors", self.followed_by.run)
         if self.predecessor is not None:
             tasks.start("predecessor", self.predecessor.run)
             tasks.start("other mirrors", Siblings(self._resources).run)

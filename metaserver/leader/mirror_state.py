@@ -12,6 +12,7 @@ from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
 from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
+from keelfs.metaserver.mirror.own_lag import OwnLag
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.resources import ServerResources
@@ -46,7 +47,8 @@ class MirrorState(ElectedState):
         super().__init__(resources, MirrorWrites(resources, why_read_only), self._local_sessions(resources))
         self.source: Final = source
         self.follower: Final = Follower(resources)
-        self.reports: Final = Reports(resources, source, self.follower, self.copying)
+        self.lag: Final = OwnLag(resources, source, self.follower)
+        self.reports: Final = Reports(resources, source, self.follower, self.copying, self.lag)
         self._forwarded = ForwardedSessions(resources, source, self.sessions, self.tables.interest, self.follower, self.reports)
         self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only, self.reports.uses))
 
@@ -60,14 +62,15 @@ class MirrorState(ElectedState):
 
     def status(self, record: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
         """Return the mirror's progress and errors, for `keelfs mirror status` and the health verdict."""
-        report = self.follower.source_report
+        report, lags = self.follower.source_report, self.lag.of(record)
         return changelog_pb2.MirrorStatusReply(
             is_mirror=True,
             source=record.source,
             source_cluster=record.cluster,
             index=record.index,
             source_index=report.index,
-            lag_ms=self.follower.behind_ns(record) // 1_000_000,
+            lag_ms=lags.metadata_ms,
+            data_lag_ms=lags.data_ms if record.store is not None and record.store.whole else 0,
             silent_ms=int(self.follower.silent_s * 1000),
             trouble=record.halted or report.trouble,
             halted=bool(record.halted),
@@ -82,6 +85,8 @@ class MirrorState(ElectedState):
         self._tasks.start("copying", self.copying.run)
         self._tasks.start("forwarded sessions", self._forwarded.run)
         self._tasks.start("reports to the source", self.reports.run)
+        self._tasks.start("verdict for the source", self.reports.judge)
+        self._tasks.start("lag", self.lag.run)
         super().begin()
 
     async def stopped(self) -> None:

@@ -106,10 +106,6 @@ class Follower:
         """
         self._leader = address
 
-    def behind_ns(self, position: mirror.Mirror) -> int:
-        """Return how far this mirror's state lags behind the source's latest status, in nanoseconds."""
-        return max(self.source_report.now_ns - position.now_ns, 0) if self.source_report.index > position.index else 0
-
     @property
     def silent_s(self) -> float:
         """The seconds since the last known contact with the source, or since this leadership began if there was none."""

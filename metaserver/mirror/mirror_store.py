@@ -235,9 +235,6 @@ class Copying:
             "store": position.store.url,
             "only_by_inode": position.store.only,
             "data_index": position.store.index if is_complete else 0,
-            "data_lag_ms": max(position.now_ns - position.store.now_ns, 0) // 1_000_000
-            if is_complete and position.store.index < position.index
-            else 0,
             "pending_bytes": self._last_report.pending_bytes,
             "lost_blocks": self._last_report.lost_blocks,
             "data_trouble": self.trouble(position),

@@ -3,6 +3,8 @@
 Reports go directly to the source, even if the records come through an intermediate mirror, because that mirror may be ahead of
 this one or may be lost. If only the intermediate mirror is reachable, it forwards the reports.
 
+Each report has the mirror's own verdict, which thereby becomes a part of the source's.
+
 A mirror whose history has diverged, as after a restore of its source, sends no reports: its index would be misleading.
 
 The reply lists the source's nodes. The mirror stores this list when it changes, so that it still finds the source after all of
@@ -13,9 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from functools import partial
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import in_daemon_thread
 from keelfs.core.cluster import mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import AdminError
@@ -24,6 +28,7 @@ from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.local_uses import LocalUses
 from keelfs.metaserver.mirror.mirror_store import STALLED_S, Copying
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.mirror.own_lag import OwnLag
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -31,12 +36,18 @@ from keelfs.raft.errors import ReplicationError
 _log = get_logger(__name__)
 
 REPORT_S: Final = 1.0
+JUDGE_S: Final = 2.0
+_UNJUDGED: Final = ("unknown", "it has not checked its nodes yet")
 
 
 class Reports:
     """Sends the reports. `run` lasts until cancelled."""
 
-    def __init__(self, resources: ServerResources, position: mirror.Mirror, follower: Follower, copying: Copying) -> None:
+    def __init__(
+        self, resources: ServerResources, position: mirror.Mirror, follower: Follower, copying: Copying, lag: OwnLag
+    ) -> None:
+        self._lag = lag
+        self._verdict = _UNJUDGED if resources.config.judge is not None else ("", "")
         self._copying = copying
         self._follower = follower
         self._resources = resources
@@ -57,6 +68,16 @@ class Reports:
             await self._source.aclose()
             if self._intermediate is not None:
                 await self._intermediate.aclose()
+
+    async def judge(self) -> None:
+        """Keep the verdict for the reports up to date. It has its own task, because an unreachable node delays it."""
+        config = self._resources.config
+        while config.judge is not None:
+            try:
+                self._verdict = await in_daemon_thread(partial(config.judge, config, self._resources.own_admin()))
+            except Exception as error:  # never keep reporting a stale verdict
+                self._verdict = "unknown", f"it cannot check its nodes: {error}"
+            await asyncio.sleep(JUDGE_S)
 
     async def forward_report(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
         """Forward the report of a mirror that gets its records through this one. Raises AdminError if that fails."""
@@ -82,6 +103,9 @@ class Reports:
             admins=self._resources.admins(),
             index=index,
             now_ns=now_ns,
+            metadata_index=position.index,
+            health=self._verdict[0],
+            problem=self._verdict[1],
             through=self._intermediate.source if self._intermediate is not None else "",
             trouble=self._stall_reason(position),
             **mirror.holdings(position)._asdict(),
@@ -109,6 +133,7 @@ class Reports:
         except CallFailed as error:
             return str(error)
         self.lapsed = reply.lapsed
+        self._lag.learn(request, reply)
         if reply.used_recorded:
             self.uses.mark_recorded(request)
         await self._update_addresses(reply, cluster.leader)

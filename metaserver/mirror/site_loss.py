@@ -22,6 +22,9 @@ REBUILD_ADVICE: Final = "rebuild this mirror with: keelfs mirror create --replac
 #: Reported in place of an error message until the copying process first reports, for up to a minute.
 STARTING: Final = "the copying process has not reported yet"
 
+#: A mirror hears from its source, and reports to it, every second.
+SILENT_MAX_MS: Final = 60_000
+
 
 class MirrorCoverage(NamedTuple):
     """A mirror with its own copy of a volume.
@@ -35,11 +38,8 @@ class MirrorCoverage(NamedTuple):
 
 
 def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
-    """Return the mirror's lag in seconds, or the time since its last report if that is longer.
-
-    The time since the report counts, because a mirror that was up to date then may have been lost since.
-    """
-    return max(mirror.lag_ms, mirror.silent_ms) / 1000
+    """Return the mirror's lag in seconds. A mirror that counts as silent may be lost, so then its silence counts too."""
+    return max(mirror.lag_ms, mirror.silent_ms if mirror.silent_ms > SILENT_MAX_MS else 0) / 1000
 
 
 def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> MirrorCoverage | None:

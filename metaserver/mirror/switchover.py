@@ -84,7 +84,7 @@ def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> N
         raise FsError(errno.EIO, f"the mirror could not copy {status.lost_blocks} blocks; {advice}")
     if status.data_trouble or not status.data_index:
         raise FsError(errno.EAGAIN, f"the mirror's store lacks data: {status.data_trouble or 'the first copy is under way'}")
-    if (late_s := (status.lag_ms + status.data_lag_ms) // 1000) > LATE_MAX_S:
+    if (late_s := status.data_lag_ms // 1000) > LATE_MAX_S:
         raise FsError(errno.EAGAIN, f"the mirror is {late_s} s behind; let it catch up")
 
 

@@ -76,7 +76,7 @@ groups:
         expr: |
           min by (cluster, group, node) (
             up{job="keelfs"} == 0
-            or label_replace(cluster:keelfs_health_finding:max{kind=~"node-silent|node-disconnected"}, "node", "$1", "subject", "(.*)")
+            or label_replace(cluster:keelfs_health_finding:max{kind=~"node-silent|node-refused|node-disconnected"}, "node", "$1", "subject", "(.*)")
           )
           unless on (cluster, group) ALERTS{alertname=~"KeelFSNoLeader|KeelFSQuorumAtRisk", alertstate="firing"}
         for: 10m

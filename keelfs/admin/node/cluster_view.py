@@ -95,6 +95,8 @@ class ClusterView:
     listed: tuple[admin_pb2.RaftGroup, ...] = ()  # all groups with their addresses; set together with `others`
     silent_at: tuple[str, ...] = ()  # the addresses that were tried, if no node responded
     moved: tuple[str, ...] = ()  # nodes whose registered addresses differ from their actual ones in `nodes`
+    # The nodes that answer with this cluster's ID but are no members, such as a removed node or a copy of one, by address.
+    outsiders: Mapping[str, admin_pb2.StatusReply] = field(default_factory=dict)
 
     @property
     def groups(self) -> tuple[ClusterView, ...]:
@@ -267,11 +269,27 @@ def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cl
     view = ClusterView(
         membership.cluster_id, leader, membership.term, tuple(nodes), tuple(damaged), backups, cas, statuses, ahead_s
     )
-    view = replace(view, moved=tuple(moved))
+    outsiders = {
+        answer.address: answer.status
+        for answer in answers.values()
+        if answer.status is not None
+        and answer.status.cluster_id == membership.cluster_id
+        and _is_outsider(answer.status, statuses)
+    }
+    view = replace(view, moved=tuple(moved), outsiders=outsiders)
     if best_status is None:
         return view
     view = replace(view, stores_lost=tuple(best_status.stores_lost), mirrors=tuple(best_status.mirrors))
     return replace(view, group=best_status.group, catalog_behind_ms=best_status.catalog_behind_ms)
+
+
+def _is_outsider(status: admin_pb2.StatusReply, of_members: Mapping[str, admin_pb2.StatusReply]) -> bool:
+    """Whether a node is no member, or is refused while another node with its name is not.
+
+    The address does not tell, because a member may answer at several.
+    """
+    member = of_members.get(status.name)
+    return member is None or (bool(status.evidence.refusals) and not member.evidence.refusals)
 
 
 def _answer_of(

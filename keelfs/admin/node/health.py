@@ -23,6 +23,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import age_text, duration_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
+from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.raft.fitness import Wait
 
@@ -35,6 +36,7 @@ _STORE_ERRORS_MIN: Final = 3
 _STORE_ERRORS_SHARE: Final = 0.05
 _BAD_PACKETS_MIN: Final = 5
 _BAD_PACKETS_SHARE: Final = 0.02
+_REFUSAL_ADVICE: Final = "correct that; the nodes then connect by themselves"
 _LEADER_SILENT_MAX_S: Final = 2.0  # the longest election timeout
 #: These problems affect every Raft group on a machine. They are merged even if their texts differ.
 _MACHINE_WIDE: Final = (
@@ -106,6 +108,7 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
     yield from [_moved_problem(node, view) for node in view.nodes if node.name in view.moved]
     for node in view.nodes:
         yield from _node_findings(node, view) if node.voter else _as_warnings(_node_findings(node, view))
+    yield from [_outsider_finding(address, status) for address, status in view.outsiders.items()]
     yield from _volume_findings(view)
     if len(view.voters) < 3 or not len(view.voters) % 2:
         yield from [
@@ -155,9 +158,7 @@ def _mirror_findings(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[
     """
 
     def reporting(view: ClusterView) -> set[str]:
-        return {
-            mirror.site for mirror in view.mirrors if not mirror.announced and mirror.silent_ms <= mirror_health.SILENT_MAX_MS
-        }
+        return {mirror.site for mirror in view.mirrors if not mirror.announced and mirror.silent_ms <= SILENT_MAX_MS}
 
     with_leader = [view for view in groups if view.leader]
     sites = {mirror.site: mirror for view in reversed(with_leader) for mirror in view.mirrors if not mirror.announced}
@@ -220,6 +221,8 @@ def _quorum_findings(view: ClusterView) -> Iterator[Problem]:
     )
     if view.moved:
         advice = _reconnect_advice(view)
+    elif refusal := next(filter(None, [_refusal_of(node, view) for node in view.voters]), ""):
+        advice = f"{refusal}; {_REFUSAL_ADVICE}"
     hanging = [node.name for node in view.voters if node.reachable and _disk_hangs(node, view)]
     if not view.leader and (leader := _unseen_leader(view)):
         text = f"the leader {leader} does not answer here, but other nodes hear from it"
@@ -276,9 +279,30 @@ def _healthy_voters(view: ClusterView) -> int:
     return sum(_is_healthy(node, view) for node in view.voters)
 
 
+def _refusal_of(node: NodeView, view: ClusterView) -> str:
+    """Return a sentence on why a node and its peers do not accept each other, or "" if that is not what keeps it out."""
+    if node.reachable or view.moved:  # a node that has moved is refused at its former address
+        return ""
+    own = view.status_of(node.name).evidence.refusals
+    if view.leader:
+        return own.get(view.leader, "") or view.status_of(view.leader).evidence.refusals.get(node.name, "")
+    of_others = [status.evidence.refusals.get(node.name, "") for status in view.statuses.values()]
+    return min(filter(None, [*own.values(), *of_others]), default="")
+
+
+def _outsider_finding(address: str, status: admin_pb2.StatusReply) -> Problem:
+    reason = min(status.evidence.refusals.values(), default="it was removed, or is not added yet")
+    text = f"the server at {address} takes no part in the cluster: {reason}"
+    return Problem(ProblemKind.NODE_REFUSED, "", text, "stop it, unless it is about to be added", Level.OK)
+
+
 def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
     name, leader = node.name, view.leader
-    evidence = view.status_of(name).evidence
+    evidence, refusal = view.status_of(name).evidence, _refusal_of(node, view)
+    if refusal and not (node.answers and _unseen_leader(view)):
+        yield Problem(ProblemKind.NODE_REFUSED, name, f"{name} is not connected, because {refusal}", _REFUSAL_ADVICE)
+        if not node.answers:
+            return
     if not node.answers:  # do not also report it as disconnected and behind
         text = f"{name} does not answer at {node.admin}"
         if _is_healthy(node, view) or _unseen_leader(view):
@@ -291,10 +315,10 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
     if node.node_id and node.node_id != node.incarnation:
         advice = "remove it, and add it again with an empty directory"
         yield Problem(ProblemKind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
-    if leader and not node.reachable:
-        advice = f"check the network and the certificates between {name} and the leader"
+    if leader and not node.reachable and not refusal:
+        advice = f"check the network between {name} and the leader"
         yield Problem(ProblemKind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
-    elif _is_behind(node, view):
+    elif not refusal and _is_behind(node, view):
         ahead = "its own log" if name == leader else "the leader"
         advice = f"wait for {name} to catch up. If the lag grows, check the disk and network there"
         yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is more than 10 s behind {ahead}", advice)

@@ -1,7 +1,7 @@
 """The pure health rules for mirrors, at the mirror and at its source. See health.py.
 
-A mirror with its own store protects its source, so its faults are problems at the source too. The faults of other mirrors are
-only warnings there.
+A mirror reports its own verdict to its source. One with its own store protects the source, so its faults are problems there
+too. The faults of other mirrors are only warnings there.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
 from keelfs.base.wording import age_text, counted, size_text
-from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, REBUILD_ADVICE, STARTING
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, REBUILD_ADVICE, SILENT_MAX_MS, STARTING
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 
-#: A mirror hears from its source, and reports to it, every second.
-SILENT_MAX_MS: Final = 60_000
+#: A mirror without a leader cannot report that it is down. So its last verdict counts only for as long as an election may take.
+VERDICT_AGE_MAX_MS: Final = 10_000
 #: A burst of file data may take long to copy. Copying that makes no progress is reported much sooner, as an error.
 DATA_LAG_MAX_MS: Final = 3_600_000
 
@@ -40,8 +40,8 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
-    elif (behind_ms := max(mirror.lag_ms, mirror.silent_ms)) > SILENT_MAX_MS:
-        text = f"this mirror is {age_text(behind_ms // 1000)} behind its source"
+    elif mirror.lag_ms > SILENT_MAX_MS:
+        text = f"this mirror is {age_text(mirror.lag_ms // 1000)} behind its source"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", text, _DETAILS)
     if mirror.lapsed:
         text = "the source no longer keeps deleted data for this mirror, so some files may be unreadable here"
@@ -73,7 +73,7 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
     for mirror in mirrors:
         name = f"the mirror {mirror.cluster[:8]} at {mirror.admins}"
         level = Level.DEGRADED if mirror.own_store else Level.OK
-        advice = f"run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
+        advice = f"run `keelfs status` there. If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
         if mirror.lapsed:
             text = f"{name} was away or behind for too long, so deleted data is no longer kept for it"
             yield Problem(ProblemKind.MIRROR_LAPSED, mirror.site, text, advice, level)
@@ -85,9 +85,15 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
         elif mirror.own_store and not mirror.has_reported:
             text = f"{name} has not reported to this leader yet"
             yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, f"{_IF_RESTORED}. Otherwise wait a minute", Level.UNKNOWN)
+        elif mirror.own_store and mirror.silent_ms > VERDICT_AGE_MAX_MS:
+            text = f"{name} has not reported for {age_text(mirror.silent_ms // 1000)}"
+            yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, advice, Level.UNKNOWN)
         elif mirror.trouble == STARTING:
             text = f"{name} has not checked its own store yet"
             yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, "wait a minute", Level.UNKNOWN)
+        elif mirror.health == Level.UNKNOWN:
+            level = Level.UNKNOWN if mirror.own_store else Level.OK
+            yield Problem(ProblemKind.UNCONFIRMED, mirror.site, f"{name} reports: {mirror.problem}", advice, level)
         elif not has_copy:
             text = f"{name} {'has no complete copy of any volume' if mirror.own_store else _NO_DATA_COPY}"
             advice = f"run `keelfs mirror {'status' if mirror.own_store else 'store'}` there if it should protect this site"
@@ -95,7 +101,7 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
 
 
 def fault_of(mirror: KnownMirror) -> str:
-    """Describe why a mirror is not keeping up, as a phrase to follow its name. Returns "" if it is keeping up."""
+    """Describe why a mirror is not keeping up or is not healthy, as a phrase to follow its name. Returns "" otherwise."""
     if mirror.silent_ms > SILENT_MAX_MS:
         return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(mirror.silent_ms // 1000)}"
     if mirror.trouble not in ("", STARTING):
@@ -103,4 +109,4 @@ def fault_of(mirror: KnownMirror) -> str:
     if mirror.lag_ms > DATA_LAG_MAX_MS:
         verb = "is" if mirror.has_reported else "has not reported to this leader yet, and may be"
         return f"{verb} {age_text(mirror.lag_ms // 1000)} behind"
-    return ""
+    return f"is {mirror.health}: {mirror.problem}" if mirror.health in (Level.DEGRADED, Level.DOWN) else ""

@@ -27,6 +27,7 @@ class ProblemKind(enum.StrEnum):
     NODE_UNSEEN = "node-unseen"
     NODE_MOVED = "node-moved"
     NODE_WRONG_DATA = "node-wrong-data"
+    NODE_REFUSED = "node-refused"
     NODE_DISCONNECTED = "node-disconnected"
     NODE_BEHIND = "node-behind"
     NODE_READ_ONLY = "node-read-only"
@@ -79,6 +80,7 @@ NODE_NOTES: Final = {
     ProblemKind.NODE_UNSEEN: "does not answer here",
     ProblemKind.NODE_MOVED: "has moved",
     ProblemKind.NODE_WRONG_DATA: "has the wrong data",
+    ProblemKind.NODE_REFUSED: "refused",
     ProblemKind.NODE_DISCONNECTED: "cut off",
     ProblemKind.NODE_BEHIND: "behind",
     ProblemKind.NODE_READ_ONLY: "read-only",

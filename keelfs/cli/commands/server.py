@@ -232,7 +232,14 @@ def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
             ready.report_ready()
 
     with contextlib.closing(groups):
-        return serve(replace(config, buckets=BucketKeys(settings().key_source())), on_serving, side_services)
+        config = replace(config, buckets=BucketKeys(settings().key_source()), judge=_judge_mirror)
+        return serve(config, on_serving, side_services)
+
+
+def _judge_mirror(config: ServerConfig, own_address: str) -> tuple[str, str]:
+    from keelfs.admin.node import own_verdict  # only a mirror's leader needs it
+
+    return own_verdict.for_source(own_verdict.view_from_node(config, own_address))
 
 
 def build_config(data: Path, options: dict[str, str], insecure: bool | None) -> ServerConfig:

@@ -2,6 +2,7 @@
 
     BACKUPS     version u8 | JSON of BackupSettings, with the key in hexadecimal
     REHEARSAL   version u8 | JSON of a Rehearsal
+    BACKUP_LAG  version u8 | JSON of a NoteLag
 
 The settings are part of the catalog, so all Raft groups share them.
 """
@@ -17,7 +18,7 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context
-from keelfs.core.entry import NoteRehearsal, Result, SetBackups
+from keelfs.core.entry import NoteLag, NoteRehearsal, Result, SetBackups
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -99,6 +100,25 @@ def decode_rehearsal(value: bytes) -> Rehearsal:
         raise CorruptState(f"the result of the last rehearsal cannot be read: {error}") from error
 
 
+def noted_lag(txn: ReadTxn, cluster_id: str) -> NoteLag | None:
+    """Return the last note that this cluster's backups are stalled, or None. A restored state may have another cluster's."""
+    value = txn.get(keys.BACKUP_LAG)
+    try:
+        note = None if value is None else decode_lag(value)
+    except CorruptState:  # fsck reports it
+        return None
+    return note if note is not None and note.cluster == cluster_id else None
+
+
+def decode_lag(value: bytes) -> NoteLag:
+    """Decode the note on stalled backups. Raises CorruptState."""
+    try:
+        fields = _fields(value)
+        return NoteLag(str(fields["cluster"]), int(fields["since_ns"]), bool(fields["has_state"]))
+    except (ValueError, TypeError, KeyError, OverflowError) as error:
+        raise CorruptState(f"the lag of the backups cannot be read: {error}") from error
+
+
 def unrehearsed_s(now_s: int, *, rehearsed_s: int, since_s: int) -> int:
     """Return the seconds since the last rehearsal, or since backups were set up if there has been none."""
     return max(now_s - (rehearsed_s or since_s), 0)
@@ -134,4 +154,15 @@ def note_rehearsal(txn: WriteTxn, ctx: Context, op: NoteRehearsal) -> Result:
         raise FsError(errno.ESTALE, "the backups were set up again during the rehearsal; repeat it")
     outcome = Rehearsal(ctx.wall_ns // 10**9, op.error[:TEXT_MAX], op.warning[:TEXT_MAX], op.unchecked_backups)
     txn.put(keys.REHEARSAL, _encode(asdict(outcome)))
+    return Result()
+
+
+def note_lag(txn: WriteTxn, _: Context, op: NoteLag) -> Result:
+    """Record since when the backups lack changes, or that they have caught up."""
+    if op.cluster and op.since_ns:
+        txn.put(
+            keys.BACKUP_LAG, _encode({"cluster": op.cluster[:TEXT_MAX], "since_ns": op.since_ns, "has_state": op.has_state})
+        )
+    elif op.cluster and txn.get(keys.BACKUP_LAG) is not None:
+        txn.delete(keys.BACKUP_LAG)
     return Result()

@@ -28,6 +28,8 @@ STABLE_COOKIES: Final = 10
 SESSION_TIMERS: Final = 10
 #: From this format on, entries have an epoch, and the state has a position.
 POSITIONS: Final = 10
+#: From this format on, a leader logs the lag of stalled backups, and that of a mirror that has lost its source.
+LAG_NOTES: Final = 10
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
 LEASED: Final = STABLE_COOKIES
 

@@ -81,6 +81,8 @@ def _meta(key: bytes, value: bytes) -> object:
         return backups.decode_settings(value)
     if key == keys.REHEARSAL:
         return backups.decode_rehearsal(value)
+    if key == keys.BACKUP_LAG:
+        return backups.decode_lag(value)
     if key in (keys.EPOCH, keys.FENCE):
         return succession.decode(value)
     number = codec.decode_counter(value)

@@ -106,7 +106,9 @@ class Story:
     def moment(self, scrapes: Mapping[str, Mapping[Series, float]], minute: float) -> Iterator[tuple[str, Series, float]]:
         """Yield the (node, series, value) samples that Prometheus scrapes at this minute."""
         findings = [event for event in self.events if event.metric == FINDING and event.begin <= minute < event.end]
-        missing = {finding.subject for finding in findings if finding.of in ("node-silent", "node-disconnected")}
+        missing = {
+            finding.subject for finding in findings if finding.of in ("node-silent", "node-refused", "node-disconnected")
+        }
         voters = [name for name in self.names if name not in missing]
         leader = self.leader(minute, voters)
         healthy = {

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.doctor import checks, facts
-from keelfs.admin.node import mirror_health
+from keelfs.admin.node import mirror_health, own_verdict
 from keelfs.admin.node.cluster_view import ClusterView, query_group
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, ProblemKind
@@ -280,3 +280,57 @@ def test_after_a_restore_each_site_says_once_how_to_rebuild_the_mirror() -> None
 
 def test_a_voter_whose_disk_hangs_does_not_count_toward_fault_tolerance() -> None:
     assert verdict(replace(three_nodes(), evidence={"n2": HANGS})).may_lose == 0
+
+
+REFUSAL = "n1 refuses n3: its reason"
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        {"cut": {"n3"}, "evidence": {"n1": {"refusals": {"n3": REFUSAL}}}},
+        {"cut": {"n3"}, "evidence": {"n3": {"refusals": {"n1": REFUSAL}}}},
+        {"cut": {"n3"}, "clusters": {"n3": "another"}, "evidence": {"n1": {"refusals": {"n3": REFUSAL}}}},
+        {"silent": {"n3"}, "evidence": {"n1": {"refusals": {"n3": REFUSAL}}}},  # its certificate fails here too
+        {"leader": "", "silent": {"n2"}, "evidence": {"n3": {"refusals": {"n1": REFUSAL}}}},
+    ],
+)
+def test_a_refused_node_is_reported_with_the_reason_instead_of_advice_about_the_network(state: dict[str, Any]) -> None:
+    health = verdict(replace(three_nodes(), **state))
+    [about_n3] = [problem for problem in health.problems if problem.subject == "n3"]
+    assert (about_n3.kind, health.note_on("n3")) == (ProblemKind.NODE_REFUSED, "refused")
+    assert all(REFUSAL in str(problem) and "network" not in str(problem) for problem in (health.problems[0], about_n3))
+
+
+@pytest.mark.parametrize(
+    ("own_store", "health", "level", "kind"),
+    [
+        (True, "degraded", Level.DEGRADED, ProblemKind.SITE_AT_RISK),
+        (True, "down", Level.DEGRADED, ProblemKind.SITE_AT_RISK),
+        (True, "unknown", Level.UNKNOWN, ProblemKind.UNCONFIRMED),
+        (False, "degraded", Level.OK, ProblemKind.MIRROR_LATE),
+    ],
+)
+def test_the_verdict_of_a_mirror_is_part_of_that_of_its_source(own_store: bool, health: str, level: Level, kind: str) -> None:
+    known = changelog_pb2.KnownMirror(has_reported=True, own_store=own_store, health=health, problem="the disk of m1 is full")
+    [finding] = mirror_health.at_source([known])
+    assert (finding.level, finding.kind) == (level, kind)
+    assert "the disk of m1 is full" in finding.text
+
+
+def test_the_last_verdict_of_a_mirror_that_has_fallen_silent_no_longer_counts() -> None:
+    known = changelog_pb2.KnownMirror(has_reported=True, own_store=True, covers=["*"], health="ok", silent_ms=15_000)
+    assert [finding.level for finding in mirror_health.at_source([known])] == [Level.UNKNOWN]
+
+
+@pytest.mark.parametrize(
+    ("state", "reported"),
+    [
+        (mirror(), ("ok", "")),
+        (mirror(trouble="n1 restarts", lag_ms=500, silent_ms=500), ("ok", "")),
+        (mirror(lag_ms=300_000), ("degraded", "this mirror is 5 minutes behind its source")),
+        ({"evidence": {"n2": {"disk_full": True}}}, ("degraded", "the disk of n2 is full")),
+    ],
+)
+def test_a_mirror_reports_its_problems_but_no_short_interruption(state: dict[str, Any], reported: tuple[str, str]) -> None:
+    assert own_verdict.for_source(view_of(replace(three_nodes(), **state))) == reported

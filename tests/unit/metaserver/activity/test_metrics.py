@@ -26,7 +26,7 @@ from tests.kit.servers.granted import secured
 from tests.kit.servers.mirrored import sites
 from tests.kit.servers.scraping import Row, documented, scrape, scrape_at
 from tests.kit.servers.stream_peer import serving
-from tests.kit.waiting import let_pass, until
+from tests.kit.waiting import let_pass, let_pass_async, until
 from tests.unit.metaserver.admin_calls import admin_connection
 from tests.unit.metaserver.working import mkdir, report, write
 
@@ -116,7 +116,7 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
         metrics = await scrape(harness.server)
         assert metrics.values("keelfs_volume_unprotected", loss="servers") == [0, 0]
         assert [metrics("keelfs_volume_unprotected", loss="site", volume=name) for name in ("vol", "_other")] == [0, 1]
-        assert metrics("keelfs_volume_site_loss_seconds", volume="vol") > 3600
+        assert 0 < metrics("keelfs_volume_site_loss_seconds", volume="vol") < 600  # the age of the first change
         assert metrics("keelfs_backup_rehearsal_failed") == 1
         assert metrics("keelfs_backup_unrehearsed_seconds") < 600
 
@@ -137,7 +137,9 @@ async def test_a_mirror_exports_its_metrics_and_its_lag_grows_while_the_source_i
         await until(lambda: not follower.source_report.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
         await until(lambda: follower.source_report.trouble)
-        lags = [(await scrape(copy.server))("keelfs_mirror_lag_seconds") for _ in range(2)]
+        lags = [(await scrape(copy.server))("keelfs_mirror_lag_seconds")]
+        await let_pass_async(0.002, "the lag counts milliseconds")
+        lags.append((await scrape(copy.server))("keelfs_mirror_lag_seconds"))
         assert 0 < lags[0] < lags[1]
 
 

@@ -35,6 +35,7 @@ HOUSEKEEPING = {
     "cancel_lock",
     "note_mirror",
     "note_rehearsal",
+    "note_lag",
     "leave_volume",
     "receive_volume",
     "raise_numbers",

@@ -11,6 +11,7 @@ from keelfs.core import entry as ops
 from keelfs.core.cluster import positions
 from keelfs.core.entry import Entry, Item
 from keelfs.core.errors import FsError
+from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.mirror import site_loss
 from keelfs.metaserver.mirror.known_mirrors import GRACE_S, NOTE_S, Mirrors
 from keelfs.metaserver.replica import log_format
@@ -29,19 +30,31 @@ class Source:
         self.now_s = 100
         self.index = 0
         self.notes = 0
+        self.downtime_s = 0
+        self.changelog = Changelog(Mock(), "", bytes_max=1 << 30)
         self.elect_leader()
 
     def elect_leader(self):
         """Start with empty in-memory state, as a new leader does."""
         config = Mock(mirror_retention_s=HOUR)
-        self.mirrors = Mirrors(
-            Mock(config=config, store=self.store, clock=lambda: self.now_s, last_record=lambda: self.index), self
-        )
+        resources = Mock(config=config, store=self.store, clock=lambda: self.now_s, last_record=lambda: self.index)
+        resources.changelog, resources.time = self.changelog, Mock(steady_ns=lambda: self.now_ns, clock_ns=self.wall_ns)
+        self.mirrors = Mirrors(resources, self)
+
+    def wall_ns(self):
+        return self.now_ns + self.downtime_s * 10**9
+
+    @property
+    def lag_s(self):
+        [status] = self.mirrors.statuses()
+        return status.lag_ms // 1000
 
     def apply(self, op):
         self.index += 1
         items = (Item(0, 0, 0, op),)
         [result] = machine.apply(self.store, Entry(self.index, int(self.now_s * 10**9), items))
+        payload = log_format.encode_payload(self.now_ns, [(items[0], None, None)], wall_ns=self.wall_ns())
+        self.changelog.append(self.index, 1, self.now_ns, payload, items, [result], bytes(16))
         self.mirrors.observe(items, (result,))
         return result
 
@@ -65,20 +78,21 @@ class Source:
         return site_loss.best_cover(self.mirrors.statuses(), volume).lacks_s
 
     def write(self):
-        self.apply(ops.AllocateIds(ops.INODE_IDS, 1))
+        self.apply(ops.SkipNumbers(1))
 
     async def report_position(self, name="m", behind=0):
         """Report as a mirror that lags by `behind` entries, at one entry per second."""
-        return await self.mirrors.report(name, "host:1", max(self.index - behind, 1), int((self.now_s - behind) * 10**9))
+        reply = await self.mirrors.report(name, "host:1", max(self.index - behind, 1), int((self.now_s - behind) * 10**9))
+        return not reply.lapsed
 
     @property
     def needed_s(self):
         needed_ns = self.mirrors.needed_ns()
         return None if needed_ns is None else needed_ns / 10**9
 
-    def pass_time(self, seconds):
+    async def pass_time(self, seconds):
         self.now_s += seconds
-        self.mirrors.update_lapsed()
+        await self.mirrors.review()
 
 
 async def test_the_slowest_mirror_determines_the_retention():
@@ -136,14 +150,14 @@ async def test_a_source_stops_retaining_data_for_an_absent_mirror_until_the_mirr
     assert await source.report_position()
     source.now_s += HOUR + 1
     source.write()
-    source.pass_time(0)
+    await source.pass_time(0)
     assert source.needed_s is not None  # the mirror may simply not have received the entry yet
-    source.pass_time(GRACE_S + 1)
+    await source.pass_time(HOUR + 1)
     assert source.mirrors.lapsed == ["m"]
     assert source.needed_s is None
     assert not await source.report_position(behind=1 + HOUR)
     await source.report_position()
-    source.pass_time(1)
+    await source.pass_time(1)
     assert await source.report_position()
     assert source.needed_s > HOUR
 
@@ -153,12 +167,12 @@ async def test_an_idle_source_keeps_retaining_data_for_its_mirror():
     source.write()
     await source.report_position()
     for _ in range(50):
-        source.pass_time(HOUR)
+        await source.pass_time(HOUR)
     assert source.mirrors.lapsed == []
     source.write()  # the idle time does not count against the mirror after this change either
-    source.pass_time(1)
+    await source.pass_time(1)
     await source.report_position()
-    source.pass_time(GRACE_S + 1)
+    await source.pass_time(GRACE_S + 1)
     assert source.mirrors.lapsed == []
 
 
@@ -170,7 +184,62 @@ async def test_idle_time_before_a_change_does_not_count_as_lag():
     await source.report_position()
     source.now_s += 2
     source.write()
-    assert [status.lag_ms for status in source.mirrors.statuses()] == [2000]
+    source.now_s += 3
+    assert source.lag_s == 3
+
+
+@pytest.mark.parametrize("downtime_s", [0, 500])
+async def test_a_new_leader_finds_the_same_lag_of_a_mirror_that_is_cut_off(downtime_s):
+    """Regression: it counted from the mirror's last logged position, and so included idle time and copied changes."""
+    source = Source()
+    for _ in range(3):
+        source.write()
+        await source.report_position()
+        source.now_s += 1
+    await source.pass_time(300)
+    source.apply(ops.Reap((), 1))
+    await source.pass_time(300)
+    source.write()
+    await source.pass_time(54)
+    assert source.lag_s == 54
+    source.downtime_s = downtime_s
+    source.elect_leader()
+    await source.pass_time(0)
+    assert source.lag_s == 54 + downtime_s
+
+
+async def test_the_answer_to_a_report_has_the_lags_of_the_metadata_and_the_data():
+    source = Source()
+    for _ in range(3):
+        source.write()
+        source.now_s += 100
+    reply = await source.mirrors.report("m", "host:1", 1, 100 * 10**9, metadata_index=2)
+    assert (reply.metadata_lag_ms // 1000, reply.lag_ms // 1000) == (100, 200)
+
+
+async def test_elections_do_not_keep_a_silent_mirror_from_lapsing():
+    """Regression: each leader waited for a minute of its own, and until then kept deleted data again."""
+    source = Source()
+    source.write()
+    await source.report_position()
+    for _ in range(int(HOUR / (GRACE_S / 2)) + 2):
+        source.write()
+        source.elect_leader()
+        await source.pass_time(GRACE_S / 2)
+    assert source.mirrors.lapsed == ["m"]
+
+
+async def test_a_mirror_can_report_after_a_long_time_without_a_leader_before_it_lapses():
+    source = Source()
+    source.write()
+    await source.report_position()
+    source.write()
+    source.now_s += 2 * HOUR
+    source.elect_leader()
+    await source.pass_time(1)
+    assert source.mirrors.lapsed == []
+    await source.pass_time(GRACE_S)
+    assert source.mirrors.lapsed == ["m"]
 
 
 async def test_a_new_leader_does_not_consider_a_dead_mirror_up_to_date():
@@ -180,7 +249,7 @@ async def test_a_new_leader_does_not_consider_a_dead_mirror_up_to_date():
     source.now_s += 168 * HOUR
     source.elect_leader()
     source.now_s += 3
-    assert source.loss_s("v") >= 168 * HOUR
+    assert source.loss_s("v") >= 167 * HOUR
     await source.report_full_copy()
     assert source.loss_s("v") == 0
 
@@ -189,8 +258,8 @@ async def test_the_changes_during_the_first_copy_of_a_mirror_count_as_missing():
     source = Source()
     source.create("v")
     copy_start = source.index, source.now_s
-    source.now_s += HOUR
     source.write()
+    source.now_s += HOUR
     await source.report_full_copy(covers=())  # the mirror has all metadata, but no data yet
     source.now_s += 1
     await source.report_full_copy(*copy_start)
@@ -204,8 +273,9 @@ async def test_a_loaded_volume_counts_as_mirrored_only_once_the_mirror_has_its_d
     assert not source.apply(log_format.load_nodes(volume, 0, Batch(nodes=[Node(mode=0o40755)]).SerializeToString())).errno
     await source.report_full_copy()
     before = source.index, source.now_s
-    source.now_s += 5
+    source.now_s += 1
     assert not source.apply(ops.FinishLoad(volume, 1, 1)).errno
+    source.now_s += 5
     await source.report_full_copy(*before)
     assert (source.loss_s("v"), source.loss_s("loaded")) == (pytest.approx(5, abs=0.01), None)
     await source.report_full_copy()
