@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.admin.node import objections
 from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -33,7 +34,10 @@ def _back_up(client: AdminClient, query: FormFields, _: FormFields) -> str:
 
 
 def _transfer(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    client.choose_leader(query.number("group") or 1, query.text("node"))
+    group, node = query.number("group") or 1, query.text("node")
+    if against := objections.to_leader(objections.view_of(client), group, node):
+        raise ClientError(f"{against[0]}. To transfer the leadership anyway, run `keelfs cluster transfer --force`")
+    client.choose_leader(group, node)
     return f"{query.text('node')} leads now."
 
 

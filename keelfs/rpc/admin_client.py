@@ -150,10 +150,10 @@ class AdminClient(FileCalls, AccessCalls):
         for channel in (*self._old_channels, *self._channels.values()):
             channel.close()
 
-    def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False) -> AdminClient:
+    def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False, timeout_s: float = 0.0) -> AdminClient:
         """Return a new client for another cluster or Raft group, with the same certificate."""
         files = self._access.tls.files if self._access.tls else None
-        return AdminClient(addresses, self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
+        return AdminClient(addresses, timeout_s or self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
 
     # Raft groups. The clients that these methods return are closed with this one.
 

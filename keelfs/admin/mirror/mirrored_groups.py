@@ -156,6 +156,15 @@ def promote(client: AdminClient, statuses: GroupStatuses, *, force: bool) -> cha
     return replies[0]
 
 
+def promote_despite_faults(client: AdminClient, statuses: GroupStatuses) -> changelog_pb2.PromoteReply:
+    """Force a promotion, but first try without loss, because --force may only be meant for the verdict. Raises ClientError."""
+    try:
+        return promote(client, statuses, force=False)
+    except ClientError as error:
+        say(f"the source cannot hand over everything, so the promotion is forced: {error}")
+    return promote(client, group_statuses(client), force=True)
+
+
 def _lacks_data(status: changelog_pb2.MirrorStatusReply) -> bool:
     """Return whether the group would refuse promotion because its store lacks data.
 

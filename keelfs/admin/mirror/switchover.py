@@ -1,6 +1,6 @@
 """The command's part of a switchover, in which a source and one of its mirrors swap their roles.
 
-    1. Check all Raft groups and all stores, before anything changes.
+    1. Check the mirror's health, all Raft groups and all stores, before anything changes.
     2. Let the source hand over each group (metaserver/mirror/switchover.py). The volumes then write to the new owner's store,
        and fall back to the former owner's store for objects that it lacks.
     3. Move the ownership records and the backups.
@@ -21,7 +21,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.admin.mirror import mirrored_groups
-from keelfs.admin.node import groups
+from keelfs.admin.node import groups, objections
 from keelfs.admin.stores import backup_setup, census, mirror_store, moving, store_owner
 from keelfs.admin.stores.mirror_copying import CopyCounts, MirrorCopier
 from keelfs.base.console import say
@@ -70,11 +70,16 @@ class Switchover:
             raise ClientError(f"{error}\n{advice}", exit_code=error.exit_code) from error
         self.old_store: Final = new.mirror_status().former_store or before_swap
 
-    def check(self) -> bool:
-        """Check the Raft groups that the source has not handed over yet, and return whether there are any."""
+    def check(self, *, force: bool = False) -> bool:
+        """Check the Raft groups that the source has not handed over yet, and return whether there are any.
+
+        `force` ignores the mirror's verdict. So does a switchover that has begun, because only finishing it helps.
+        """
         pending = [group for group, client in self._old.each_group().items() if _is_source(client)]
         if FIRST in pending:
             self._check_site()
+            if not force:
+                objections.require(self._new, objections.to_new_owner, self._wait_s)
         for group in pending:
             self._retry(group, partial(self._hand_over, check_only=True))
         return bool(pending)

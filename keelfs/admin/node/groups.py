@@ -11,7 +11,7 @@ import socket
 import time
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node import group_rules, joining
+from keelfs.admin.node import group_rules, joining, objections
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -22,6 +22,8 @@ from keelfs.metaserver.groups.addresses import shifted
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from keelfs.admin.node.cluster_view import ClusterView
+    from keelfs.admin.node.problems import Problem
     from keelfs.protos import admin_pb2
     from keelfs.rpc.admin_client import AdminClient
 
@@ -227,8 +229,8 @@ def inconsistent_moves(client: AdminClient) -> Iterator[str]:
                 yield f"volume {volume.name} is in the Raft groups {other} and {group.number}"
 
 
-def drain(client: AdminClient, group: int, notify: Callable[[str], None]) -> None:
-    """Mark a group as draining, and move its volumes to the least loaded other groups.
+def drain(client: AdminClient, group: int, notify: Callable[[str], None], *, force: bool = False) -> None:
+    """Mark a group as draining, and move its volumes to the least loaded other groups that are healthy, or any with `force`.
 
     On failure the mark is undone, because no command clears it while the group has volumes. Raises ClientError.
     """
@@ -236,9 +238,10 @@ def drain(client: AdminClient, group: int, notify: Callable[[str], None]) -> Non
         raise ClientError(f"the record of Raft group {group} is damaged; first run `keelfs cluster group set {group} --nodes`")
     if all(other.draining or other.number == group for other in client.groups(at_leader=True)):
         raise ClientError("no other Raft group takes volumes; add one with `keelfs cluster group add`")
+    unfit = set() if force or not before.volumes else _unfit_targets(client, group)
     client.set_group(group, nodes=before.nodes, draining=True)
     try:
-        _move_all(client, group, notify)
+        _move_all(client, group, unfit, notify)
     except ClientError as error:
         state = "still gets no new volumes"
         with contextlib.suppress(ClientError):
@@ -249,7 +252,19 @@ def drain(client: AdminClient, group: int, notify: Callable[[str], None]) -> Non
         raise ClientError(f"{summary}\n{error}", exit_code=error.exit_code) from error
 
 
-def _move_all(client: AdminClient, group: int, notify: Callable[[str], None]) -> None:
+def _unfit_targets(client: AdminClient, group: int) -> set[int]:
+    """Return the groups whose health speaks against moving this group's volumes there. Raises ClientError if that is all."""
+    targets = [other.number for other in client.groups(at_leader=True) if not other.draining and other.number != group]
+
+    def to_all(view: ClusterView) -> list[Problem]:
+        against = [objections.to_volume_move(view, group, target) for target in targets]
+        return [problem for problems in against for problem in problems] if all(against) else []
+
+    view = objections.require(client, to_all)
+    return {target for target in targets if objections.to_volume_move(view, group, target)}
+
+
+def _move_all(client: AdminClient, group: int, unfit: Collection[int], notify: Callable[[str], None]) -> None:
     from keelfs.metaserver.groups.original import load_rank  # imports much of the server
 
     source = client.of_group(group)
@@ -260,6 +275,7 @@ def _move_all(client: AdminClient, group: int, notify: Callable[[str], None]) ->
     for volume in source.own_volumes():
         try:
             candidates = [other for other in client.groups(at_leader=True) if other.answers and not other.draining]
+            candidates = [other for other in candidates if other.number not in unfit]
             if not candidates:
                 raise ClientError("no other Raft group answers")
             status = client.move_status(volume.name)

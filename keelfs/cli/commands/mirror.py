@@ -148,7 +148,7 @@ def _lag_text(reply: changelog_pb2.MirrorStatusReply) -> str:
     lag = f"{entries} log entries, {reply.lag_ms / 1000:g} s"
     if reply.source_index and not reply.trouble:
         return lag
-    return f"unknown; at least {lag}" if entries else "unknown"
+    return f"unknown; {f'at least {entries} log entries, and ' if entries else ''}up to {reply.lag_ms / 1000:.0f} s"
 
 
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
@@ -198,9 +198,7 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
 def _store_fields(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
     """The status of the mirror's own store."""
     yield "store", f"{reply.store}, for {', '.join(reply.only) or 'all volumes'}"
-    coverage = (
-        f"all up to index {reply.data_index}, {reply.data_lag_ms / 1000:g} s behind the rest" if reply.data_index else "not all"
-    )
+    coverage = f"all up to index {reply.data_index}, {reply.data_lag_ms / 1000:g} s behind" if reply.data_index else "not all"
     yield "data there", coverage
     yield "pending", size_text(reply.pending_bytes)
     if reply.lost_blocks:
@@ -324,6 +322,7 @@ def switchover(
     server: ServerArgument = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     wait: Annotated[str, typer.Option(help="How long each step waits for the clusters.")] = "1m",
+    force: Annotated[bool, typer.Option("--force", help="Even if the mirror's health speaks against it.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -333,8 +332,9 @@ def switchover(
     configure_logs("warning", settings().log_format)
     with cluster_client(server, admin_at) as new, closing(new.elsewhere((source := other_site(new)).split(","))) as old:
         procedure = Switchover(old, new, parse_duration(wait))
-        if procedure.check() and not yes:
+        if procedure.check(force=force) and not yes:
             confirm(f"The source {source} becomes a mirror, and its mounts need access to the stores of both sites. Switch?")
+            procedure.check(force=force)  # the answer may have taken long
         try:
             copied = procedure.run()
         except ClientError as error:
@@ -353,14 +353,17 @@ def promote(
     server: ServerArgument = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Promote now with the data that the mirror has, even if some is missing.")
+        bool,
+        typer.Option(
+            "--force", help="Promote now with the data that the mirror has, even if some is missing or it has faults."
+        ),
     ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Promote a mirror to replace its source. A running source stops accepting writes first, so that nothing is lost."""
     from keelfs.admin.mirror import mirrored_groups
-    from keelfs.admin.node import revoking
+    from keelfs.admin.node import objections, revoking
 
     with cluster_client(server, admin_at) as client:
         if not force:
@@ -371,12 +374,22 @@ def promote(
             replies.values(),
             key=lambda candidate: (candidate.is_mirror, bool(candidate.trouble), candidate.source_index - candidate.index),
         )
+        # Without its source, a mirror with faults is better than none.
+        is_planned = all(candidate.is_mirror and not candidate.trouble for candidate in replies.values())
+        against = (
+            objections.consult(client, objections.to_new_owner, 0 if force else objections.WAIT_S)[1] if is_planned else []
+        )
+        if against and not force:
+            raise objections.refusal(against)
         if reply.is_mirror and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
         if (reply.is_mirror or (reply.replaced_by and force)) and not yes:
             _report_pending(replies.values())
             confirm(_question(reply, force=force))
-        promotion = mirrored_groups.promote(client, statuses, force=force)
+        if against:
+            promotion = mirrored_groups.promote_despite_faults(client, statuses)
+        else:
+            promotion = mirrored_groups.promote(client, statuses, force=force)
         for group in replies:
             _take_ownership(client.of_group(group), force=force)
         _move_backups(client)

@@ -48,6 +48,7 @@ ResumeOption = Annotated[
 GroupsOption = Annotated[
     int, typer.Option(min=1, max=64, help="Number of Raft groups. Each is a process on every node, and needs three ports.")
 ]
+ForceOption = Annotated[bool, typer.Option("--force", help="Even if the cluster's health speaks against it.")]
 GroupOption = Annotated[int | None, typer.Option(min=1, help="Only this Raft group.", show_default="all")]
 CrossOption = Annotated[bool, typer.Option("--cross-junctions", help="Include the volumes that are attached below the path.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]

@@ -236,7 +236,10 @@ def set_volume(
     price: _PriceOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="With --store: even if files or backups would lack data, or are archived.")
+        bool,
+        typer.Option(
+            "--force", help="With --store: even if files or backups would lack data or are archived, or the cluster has faults."
+        ),
     ] = False,
     add_source: _AddSourceOption = None,
     remove_source: _RemoveSourceOption = None,
@@ -244,7 +247,7 @@ def set_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Change the settings of a volume. A change of --acl applies to a mount only after it is mounted again."""
-    from keelfs.admin.node import revoking
+    from keelfs.admin.node import objections, revoking
     from keelfs.admin.stores.moving import move
 
     options = {
@@ -264,6 +267,8 @@ def set_volume(
         raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
+        if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
+            objections.require(client, lambda view: objections.to_store_move(view, current.group, name))
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
@@ -337,7 +342,11 @@ def move_volume(
     group: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="The Raft group to move it to.", show_default=False)] = 0,
     abort: Annotated[bool, typer.Option("--abort", help="Abort the move that is under way.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Even if a mirror loses the volume. With --abort: stop waiting for a lost source.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Even if that group has faults, or a mirror loses the volume. With --abort: stop waiting for a lost source.",
+        ),
     ] = False,
     replace_copy: Annotated[
         bool, typer.Option("--replace-copy", help="Remove the outdated copy that a restore has left in that group.")
@@ -348,6 +357,7 @@ def move_volume(
 
     The servers continue if you interrupt the command.
     """
+    from keelfs.admin.node import objections
     from keelfs.admin.volume import relocation
 
     if bool(group) == abort:
@@ -358,6 +368,9 @@ def move_volume(
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
+            status = client.move_status(name)
+            if not force and group not in (status.group, relocation.destination(status)):
+                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group))
             relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
     note = ""
     if is_needless:

@@ -82,7 +82,7 @@ def test_a_replaced_source_restarts_fenced_and_can_become_a_mirror(sites: Sites)
 
     sites.serve("new")
     wait_for(lambda: "no server listens there" in sites.mirror_status(new)["trouble"], "the mirror to miss its source")
-    assert "behind   unknown\n" in sites.ok("mirror", "status", new)
+    assert "behind   unknown; up to " in sites.ok("mirror", "status", new)
     promoted = json.loads(sites.ok("mirror", "promote", new, "--yes", "--json"))
     assert (promoted["epoch"], promoted["complete"]) == (1, False)
     sites.serve("old", "--listen", old)

@@ -10,7 +10,7 @@ import typer
 from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, ForceOption, JsonOption, ServerArgument
 from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import cluster_client
 
@@ -31,13 +31,19 @@ def _names(nodes: str) -> list[str]:
 
 
 def add(
-    server: ServerArgument = "", nodes: NodesOption = _ALL, timeout: TimeoutOption = "1m", admin_at: AdminOption = ""
+    server: ServerArgument = "",
+    nodes: NodesOption = _ALL,
+    timeout: TimeoutOption = "1m",
+    force: ForceOption = False,
+    admin_at: AdminOption = "",
 ) -> None:
     """Add a Raft group, or reuse a drained one. Each group needs the next three ports on its nodes."""
-    from keelfs.admin.node import groups
+    from keelfs.admin.node import groups, objections
 
     timeout_s = parse_duration(timeout)
     with cluster_client(server, admin_at) as client:
+        if not force:
+            objections.require(client, lambda view: objections.to_placement(view, _names(nodes)))
         number = groups.add(client, _names(nodes), say)
         say(f"Raft group {number} is added; its nodes start it")
         groups.await_nodes(client, timeout_s, say, group=number)
@@ -52,13 +58,16 @@ def set_nodes(
     *,
     nodes: NodesOption,
     timeout: TimeoutOption = "1m",
+    force: ForceOption = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Move a Raft group to other nodes. The old nodes leave once all new nodes are voters."""
-    from keelfs.admin.node import groups
+    from keelfs.admin.node import groups, objections
 
     timeout_s = parse_duration(timeout)
     with cluster_client(server, admin_at) as client:
+        if not force:
+            objections.require(client, lambda view: objections.to_placement(view, _names(nodes), group))
         client.set_group(group, nodes=_names(nodes), draining=groups.record(client, group).draining)
         groups.await_nodes(client, timeout_s, say, group=group)
         members = groups.leader_view(client.of_group(group)).members
@@ -115,10 +124,10 @@ def _row(group: dict[str, Any]) -> tuple[object, ...]:
     return group["number"], ", ".join(nodes or group["nodes"]), group["leader"], group["volumes"], *load, state
 
 
-def drain(group: GroupArgument, server: ServerArgument = "", admin_at: AdminOption = "") -> None:
+def drain(group: GroupArgument, server: ServerArgument = "", force: ForceOption = False, admin_at: AdminOption = "") -> None:
     """Move all volumes of a Raft group to other groups, and place no new volumes in it (experimental). Safe to repeat."""
     from keelfs.admin.node import groups
 
     with cluster_client(server, admin_at) as client:
-        groups.drain(client, group, say)
+        groups.drain(client, group, say, force=force)
     say(f"Raft group {group} is drained; `keelfs cluster group add` uses it again")

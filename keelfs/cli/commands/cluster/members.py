@@ -12,7 +12,7 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, ForceOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
 from keelfs.core.access.grant import NODE
 from keelfs.rpc.admin_client import admin, cluster_client
@@ -28,12 +28,16 @@ def promote(
     server: ServerArgument = "",
     timeout: Annotated[str, typer.Option(help="How long to wait while the node makes no progress.")] = "1m",
     wait_for_groups: Annotated[bool, typer.Option(help="Also wait until it votes in the other Raft groups.")] = True,
+    force: ForceOption = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Promote a learner to a voter once it has caught up."""
-    from keelfs.admin.node import groups, joining
+    from keelfs.admin.node import groups, joining, objections
 
     with cluster_client(server, admin_at) as client:
+        member = joining.find(client.members(), name)
+        if not force and not (member is not None and member.voter):
+            objections.require(client, lambda view: objections.to_voter(view, name))
         joining.promote(client, name, parse_duration(timeout), say)
         if wait_for_groups:
             groups.await_nodes(client, parse_duration(timeout), say, node=name)
@@ -43,11 +47,11 @@ def promote(
 def remove(
     name: NameArgument,
     server: ServerArgument = "",
-    force: Annotated[bool, typer.Option("--force", help="Even if the other nodes have no reachable majority.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Even if other voters have faults, or no reachable majority.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Remove a node from the cluster."""
-    from keelfs.admin.node import group_directory, groups, joining, revoking
+    from keelfs.admin.node import group_directory, groups, joining, objections, revoking
 
     with cluster_client(server, admin_at) as client:
         membership, other_groups = client.members(), groups.groups_with_member(client, name)
@@ -56,6 +60,7 @@ def remove(
             raise ClientError(f"there is no node {name!r} in the cluster; its nodes are {names}", exit_code=ExitCode.USAGE)
         if not force:
             groups.require_other_voter(other_groups, name)
+            objections.require(client, lambda view: objections.to_removal(view, name))
         has_grant = False  # nodes have grants if the cluster has mirrors
         with suppress(ClientError):
             has_grant = bool(client.grants(NODE + name).grants_json)
@@ -71,12 +76,18 @@ def remove(
 
 def transfer(
     server: ServerArgument = "",
-    to: Annotated[str, typer.Option(help="The new leader. Default: the most up-to-date voter.")] = "",
+    to: Annotated[str, typer.Option(help="The new leader. Default: the most up-to-date healthy voter.")] = "",
     group: Annotated[int, typer.Option(min=1, help="The Raft group.")] = 1,
+    force: ForceOption = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Transfer leadership to another node."""
+    from keelfs.admin.node import objections
+
     with cluster_client(server, admin_at) as cluster:
+        if not force:
+            view = objections.require(cluster, lambda view: objections.to_leader(view, group, to))
+            to = to or objections.choose_leader(view, group)
         reply = cluster.choose_leader(group, to)
         client = cluster.of_group(group)
         deadline = time.monotonic() + _NEW_LEADER_TIMEOUT_S
@@ -107,11 +118,13 @@ def reconnect(
         raise ClientError("\n".join([*failures, "correct that, and repeat the command"]), exit_code=ExitCode.PARTIAL)
 
 
-def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:
+def finalize(server: ServerArgument = "", force: ForceOption = False, admin_at: AdminOption = "") -> None:
     """Finish an upgrade by enabling the new release's format. Afterwards no node can be downgraded."""
-    from keelfs.admin.node import groups
+    from keelfs.admin.node import groups, objections
 
     with cluster_client(server, admin_at) as client:
+        if not force:
+            objections.require(client, objections.to_finalizing)
         clients = client.each_group()
         # Finalize the first Raft group last, because the other groups must stay able to copy its catalog.
         for number in sorted(clients, reverse=True):

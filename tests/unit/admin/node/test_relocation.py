@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from keelfs.admin.node import groups
+from keelfs.admin.node import groups, objections
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.core.cluster.moves import Phase
@@ -27,8 +28,29 @@ def test_a_repeated_drain_keeps_the_target_of_a_move_in_progress(
     client.of_group(2).own_list.return_value = ListVolumesReply()
     client.move_status.return_value = status(phase, 2, 3)
     monkeypatch.setattr(relocation, "move", move := Mock())
-    groups.drain(client, 2, print)
+    groups.drain(client, 2, print, force=True)
     move.assert_called_once_with(client, "v", target, print)
+
+
+@pytest.mark.parametrize("unfit", [{1}, {1, 3}])
+def test_a_drain_avoids_the_groups_whose_health_speaks_against_it(monkeypatch: pytest.MonkeyPatch, unfit: set[int]) -> None:
+    client, full = Mock(), Problem(ProblemKind.DISK_FULL, "n1", "the disk of n1 is full", "free space")
+    client.groups.return_value = [
+        RaftGroup(number=number, answers=True, volumes=count) for number, count in {1: 1, 2: 9, 3: 2}.items()
+    ]
+    client.of_group(2).own_volumes.side_effect = [[Volume(name="v")], []]
+    client.of_group(2).own_list.return_value = ListVolumesReply()
+    client.move_status.return_value = status(Phase.HERE, 2)
+    monkeypatch.setattr(relocation, "move", move := Mock())
+    monkeypatch.setattr(objections, "view_of", Mock())
+    monkeypatch.setattr(objections, "to_volume_move", lambda _view, _origin, target: [full] * (target in unfit))
+    if 3 in unfit:
+        with pytest.raises(ClientError, match="the disk of n1 is full"):
+            groups.drain(client, 2, print)
+        client.set_group.assert_not_called()
+    else:
+        groups.drain(client, 2, print)
+        move.assert_called_once_with(client, "v", 3, print)
 
 
 @pytest.mark.parametrize(("was_marked", "state"), [(False, "gets new volumes again"), (True, "still gets no new volumes")])
