@@ -236,7 +236,10 @@ def set_volume(
     price: _PriceOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="With --store: even if files or backups would lack data, or are archived.")
+        bool,
+        typer.Option(
+            "--force", help="With --store: even if files or backups would lack data or are archived, or the cluster has faults."
+        ),
     ] = False,
     add_source: _AddSourceOption = None,
     remove_source: _RemoveSourceOption = None,
@@ -244,7 +247,7 @@ def set_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Change the settings of a volume. A change of --acl applies to a mount only after it is mounted again."""
-    from keelfs.admin.node import revoking
+    from keelfs.admin.node import objections, revoking
     from keelfs.admin.stores.moving import move
 
     options = {
@@ -264,6 +267,8 @@ def set_volume(
         raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
+        if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
+            objections.require(client, lambda view: objections.to_store_move(view, current.group, name))
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
@@ -337,7 +342,11 @@ def move_volume(
     group: Annotated[int, typer.Option(min=0, max=GROUPS_MAX, help="The Raft group to move it to.", show_default=False)] = 0,
     abort: Annotated[bool, typer.Option("--abort", help="Abort the move that is under way.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Even if a mirror loses the volume. With --abort: stop waiting for a lost source.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Even if that group has faults, or a mirror loses the volume. With --abort: stop waiting for a lost source.",
+        ),
     ] = False,
     replace_copy: Annotated[
         bool, typer.Option("--replace-copy", help="Remove the outdated copy that a restore has left in that group.")
@@ -348,6 +357,7 @@ def move_volume(
 
     The servers continue if you interrupt the command.
     """
+    from keelfs.admin.node import objections
     from keelfs.admin.volume import relocation
 
     if bool(group) == abort:
@@ -358,6 +368,9 @@ def move_volume(
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
+            status = client.move_status(name)
+            if not force and group not in (status.group, relocation.destination(status)):
+                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group))
             relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
     note = ""
     if is_needless:
@@ -370,26 +383,32 @@ def claim_volume(
     force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Adopt a volume's objects from a lost cluster."""
-    from keelfs.admin.stores.store_owner import Effort, take_ownership_at
+    """Adopt a volume's objects from a lost cluster, or from another copy of this cluster's disks."""
+    from keelfs.admin.stores.store_owner import Effort, confirm_history, take_ownership_at
 
     with cluster_client(url, admin_at) as client:
         volume = client.volume(VolumeUrl.parse(url).volume)
         take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+        if confirm_history(client, volume):
+            say("this cluster now deletes data that only the other copy needs. Run `keelfs fsck` to find data that is gone")
     say(f"the objects of volume {volume.name} belong to this cluster")
 
 
 def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
     """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
 
-    After such an error, the objects must not be deleted with the volume.
+    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is forked, because
+    the other history shares its backups too.
     """
-    from keelfs.admin.stores.store_owner import take_ownership
+    from keelfs.admin.stores.store_owner import Forked, require_unforked, take_ownership
     from keelfs.objects.stores import open_store
 
     try:
         with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
             take_ownership(client, volume, store)
+            require_unforked(client, volume, store)
+    except Forked:
+        raise
     except ClientError as error:
         return error
     return None

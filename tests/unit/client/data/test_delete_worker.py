@@ -6,7 +6,7 @@ import asyncio
 import errno
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -105,11 +105,13 @@ class Bench:
     def __init__(self) -> None:
         self.queue, self.store, self.clock = Queue(), Store(), GatedClock()
         self.tasks = BackgroundTasks()
+        self.require_unforked = AsyncMock()
         self.worker = DeleteWorker(
             self.queue,
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
+            self.require_unforked,
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -221,6 +223,7 @@ async def test_deleting_a_slice_keeps_objects_shared_with_another_volume(bench: 
         bench.store,  # type: ignore[arg-type]
         ObjectNames("data", origins),
         BLOCK,
+        AsyncMock(),
         clock=bench.clock,
     )
     bench.store.notes = ["data/shared/ab_10", "data/shared/cd_20", "old/shared/ef_5"]
@@ -245,3 +248,12 @@ async def test_batches_grow_with_the_backlog(bench: Bench) -> None:
     bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert list(map(len, bench.store.calls)) == [64, 128, 256, 512, 1024, 1024]
+
+
+async def test_nothing_is_deleted_while_the_store_has_another_history(bench: Bench) -> None:
+    bench.require_unforked.side_effect = FsError(errno.EBUSY)
+    bench.queue.add(1, 1)
+    bench.tasks.start(bench.worker.run())
+    await until(lambda: bench.clock.slept)
+    assert not bench.store.calls
+    assert bench.queue.waiting

@@ -20,32 +20,22 @@ from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, meta_pb2
 from keelfs.rpc.admin_client import AdminClient
-from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote, sites, state_of
+from tests.kit.servers.mirrored import (
+    EAST,
+    WEST,
+    create_mirror_data,
+    equal,
+    hand_over,
+    mirror_stub,
+    promote,
+    report_copied,
+    sites,
+    state_of,
+)
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-EAST, WEST = "file:///tmp/nowhere", "file:///tmp/west"
-
-
-async def report_copied(copy, store=WEST, only=(), **report):
-    """Give a mirror its store, and report as its copying process would."""
-    await until(lambda: copy.server.leader_state.is_mirror and not copy.server.leader_state.follower.source_report.trouble)
-    copying, position = copy.server.leader_state.copying, mirror.find(copy.server.store)
-    if position.store is None:
-        await copying.set_store(store, only)
-    await copying.report(
-        changelog_pb2.CopyReport(**{"store": store, "data_index": position.index, "data_ns": position.now_ns} | report)
-    )
-
-
-async def hand_over(source, copy, store=EAST, mirrors=1):
-    await until(
-        lambda: sum(known_mirror.has_reported for known_mirror in source.server.leader_state.followed_by.statuses()) == mirrors
-    )
-    async with mirror_stub(source) as stub:
-        await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))
 
 
 async def status(site):
