@@ -341,3 +341,34 @@ async def test_every_operation_can_be_described(kind: str) -> None:
         [change] = [event async for event in describer.changes(record)]
         assert change.op == (field.name.replace("create_file", "create") if field else kind)
         assert [event.op async for event in filtered_describer.changes(record)] == [change.op] * (change.op not in HOUSEKEEPING)
+
+
+@pytest.mark.full
+@settings(max_examples=40, deadline=None)
+@given(steps=STEPS)
+async def test_a_tree_can_be_rebuilt_from_the_changes_alone(steps: Any) -> None:
+    state = LoggedState()
+    for step_args in steps:
+        step(state, *step_args)
+    tree: dict[str, tuple[int, bool]] = {}
+
+    def take(top: str) -> dict[str, tuple[int, bool]]:
+        return {path.removeprefix(top): tree.pop(path) for path in list(tree) if f"{path}/".startswith(f"{top}/")}
+
+    for change in await state.read_changes(volume=state.volume.id, effective_only=True):
+        assert not change.rescan
+        if change.op in ("create", "mkdir"):
+            tree[change.path] = change.inode, change.op == "mkdir"
+        elif change.op == "rmdir":
+            take(change.path)
+        elif change.op == "rename":
+            moved, replaced = take(change.path), take(change.new_path)
+            tree |= {change.new_path + rest: found for rest, found in moved.items()}
+            if json.loads(change.details_json).get("flags") == ops.RENAME_EXCHANGE:
+                tree |= {change.path + rest: found for rest, found in replaced.items()}
+    assert tree == {
+        (state.path(directory) + b"/" + entry.name).decode(): (entry.inode.ino, entry.inode.is_dir)
+        for directory in state.directories()
+        for entry in reads.readdir(state.store, directory, 0, 1000, attrs=True).entries
+        if entry.inode is not None
+    }
