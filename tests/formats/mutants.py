@@ -31,7 +31,7 @@ from tests.kit.repository import ROOT
 #: Name prefixes of the sites that are not mutated, grouped by the reason.
 EXEMPT = {
     "memory, temporary files, protocols, the kernel's structures, and the disk cache": (
-        *(f"fuseclient/kernel/{name}.py" for name in ("file_attributes", "protocol", "replies")),
+        *(f"fuseclient/kernel/{name}.py" for name in ("file_attributes", "owners", "protocol", "replies")),
         *(f"fuseclient/passthrough/{name}.py" for name in ("broker", "copy_file")),
         *("fuseclient/takeover/driver.py", "fuseclient/takeover/holder.py"),
         *("keelfs/client/", "raft/peer/peer_wire.py", "raft/peer/peer_connection.py"),
@@ -42,6 +42,10 @@ EXEMPT = {
         *("metaserver/replica/state_reader.py", "metaserver/store/spool.py"),
     ),
     "readers store these, and tests/unit/test_changes.py has an example": ("keelfs/protocol/cursors.py",),
+    "Linux defines this": ("protos/attr_layout.py:ACL_IDS:",),
+    "0.4.0 did not store these; tests/formats/test_unreleased.py has examples": (
+        *("keelfs/core/cluster/history.py", "keelfs/core/codec.py:_SESSION_TIMERS:"),
+    ),
     "LMDB defines these": ("metaserver/store/page_walk.py",),
     "both orders give the same bytes": (
         *("keelfs/objects/inline.py:_FOOTER:", "keelfs/core/cluster/catalog.py:decode_group:"),
