@@ -139,7 +139,8 @@ TABLE: Final = (
         META,
         "about the state itself",
         "name",
-        "the format of the state; the time of the last entry, ns; a mirror's source and position; epoch and fence",
+        "the format of the state; the time of the last entry, ns; a mirror's source and position; epoch and fence; "
+        "the lag of stalled backups",
     ),
     KeyKind(LOCKS, "locks of an inode", "ino u64, kind u8", "the held locks, and the waiting requests in order"),
     KeyKind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),

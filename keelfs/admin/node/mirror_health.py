@@ -40,8 +40,8 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
-    elif mirror.lag_ms > SILENT_MAX_MS:
-        text = f"this mirror is {age_text(mirror.lag_ms // 1000)} behind its source"
+    elif (behind_ms := max(mirror.lag_ms, mirror.silent_ms)) > SILENT_MAX_MS:
+        text = f"this mirror is {age_text(behind_ms // 1000)} behind its source"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", text, _DETAILS)
     if mirror.lapsed:
         text = "the source no longer keeps deleted data for this mirror, so some files may be unreadable here"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 import pytest
@@ -52,6 +52,11 @@ def once_at(cluster: Cluster, step: Leave | Receive, action: Callable[[], object
             action()
 
     cluster.fault = fault
+
+
+def contents(state: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the keys and values without the positions, which refused entries advance too."""
+    return {key: value for key, value in state.items() if key[:1] != keys.POSITION}
 
 
 def abort(cluster: Cluster) -> None:
@@ -151,7 +156,7 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     cluster.check = lambda: None  # type: ignore[method-assign]
     await departure.Departure(cluster.source(source), cluster.volume).run()
     assert "later move" in cluster.move_in(source).why
-    assert target.keys_of(cluster.volume) == keys_before
+    assert contents(target.keys_of(cluster.volume)) == contents(keys_before)
     created_ns = reads.volume(source.txn, cluster.volume).created_ns
     source.serve(e.SetPlace("vol", 2, 1, catalog.PlaceAction.REGISTER, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
@@ -231,7 +236,7 @@ async def test_ids_reused_after_a_restore_do_not_mix_up_volumes_in_a_move(kind: 
         reuse_id()
     await cluster.move()
     assert cluster.owner is (restored if is_during else owner)
-    assert cluster.owner.keys_of(cluster.volume).keys() == keys_before.keys()
+    assert contents(cluster.owner.keys_of(cluster.volume)).keys() == contents(keys_before).keys()
     assert not [*invariants.check(restored.txn), *invariants.check(owner.txn)]
 
 
@@ -282,10 +287,11 @@ async def test_a_move_batch_cannot_change_keys_of_another_volume_or_of_the_group
     assert {keys.INLINE, keys.SESSION, keys.VOLUME, keys.COUNTER, keys.MOVE} <= {key[:1] for key in foreign}
     for key, value in foreign.items():
         assert target.serve(replace(batch, keys=(key,), values=(value,))).errno == errno.EINVAL, key
-    assert target.txn.data == before
+    assert contents(target.txn.data) == contents(before)
     for key in foreign:
         target.serve(replace(batch, batch=cluster.move_in(target).batches, deleted=(key,)))
-    assert target.txn.data.keys() == before.keys()
+    assert before.keys() <= target.txn.data.keys()
+    assert contents(target.txn.data).keys() == contents(before).keys()
 
 
 async def test_an_arriving_volume_is_hidden_and_frozen() -> None:
@@ -489,4 +495,4 @@ def test_a_request_from_another_group_that_hits_corrupt_state_fails_with_eio(dam
     group.txn.put(damaged, b"?")
     before = dict(group.txn.data)
     assert group.serve(op).errno == errno.EIO
-    assert group.txn.data == before
+    assert contents(group.txn.data) == contents(before)
