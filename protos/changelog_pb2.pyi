@@ -283,7 +283,7 @@ class StatRequest(_message.Message):
     volume: _builtins.str
     """If set, the Raft group that has this volume answers."""
     confirm: _builtins.bool
-    """Wait until the node knows whether it is up to date, as for a heartbeat of Watch."""
+    """Find out whether the node has every change that was acknowledged before the call."""
     def __init__(
         self,
         *,
@@ -315,6 +315,8 @@ class StatReply(_message.Message):
     READERS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     UP_TO_DATE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_INDEX_FIELD_NUMBER: _builtins.int
     first: _builtins.int
     """The first index from which all records are available."""
     last: _builtins.int
@@ -337,6 +339,10 @@ class StatReply(_message.Message):
     """The cursor after the newest record. Any watch can start there."""
     up_to_date: _builtins.bool
     """With `confirm`: whether the node is up to date."""
+    owner: _builtins.str
+    """The ID of the answering cluster or, at a mirror, of its source."""
+    owner_index: _builtins.int
+    """The index of that cluster's newest record that the node has."""
     def __init__(
         self,
         *,
@@ -351,10 +357,12 @@ class StatReply(_message.Message):
         readers: _builtins.int = ...,
         cursor: _builtins.str = ...,
         up_to_date: _builtins.bool = ...,
+        owner: _builtins.str = ...,
+        owner_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "cursor", b"cursor", "first", b"first", "first_ns", b"first_ns", "index_applied", b"index_applied", "keep_ms", b"keep_ms", "last", b"last", "now_ns", b"now_ns", "readers", b"readers", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "cursor", b"cursor", "first", b"first", "first_ns", b"first_ns", "index_applied", b"index_applied", "keep_ms", b"keep_ms", "last", b"last", "now_ns", b"now_ns", "owner", b"owner", "owner_index", b"owner_index", "readers", b"readers", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -457,7 +465,6 @@ class Batch(_message.Message):
     INDEX_APPLIED_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
-    SOURCE_COUNT_FIELD_NUMBER: _builtins.int
     records: _builtins.bytes
     """A serialized Records message."""
     deflated: _builtins.bool
@@ -474,8 +481,6 @@ class Batch(_message.Message):
     """The steady time of that entry."""
     trouble: _builtins.str
     """Why a mirror that passes on records receives none from its source."""
-    source_count: _builtins.int
-    """The count of the source's position. A mirror that passes on records sets it only when it has news from its source."""
     def __init__(
         self,
         *,
@@ -487,15 +492,12 @@ class Batch(_message.Message):
         index_applied: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         trouble: _builtins.str = ...,
-        source_count: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_source_count", b"_source_count", "source_count", b"source_count"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_source_count", b"_source_count", "deflated", b"deflated", "first", b"first", "index_applied", b"index_applied", "last", b"last", "now_ns", b"now_ns", "records", b"records", "size", b"size", "source_count", b"source_count", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deflated", b"deflated", "first", b"first", "index_applied", b"index_applied", "last", b"last", "now_ns", b"now_ns", "records", b"records", "size", b"size", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__source_count: _TypeAlias = _typing.Literal["source_count"]  # noqa: Y015
-    _WhichOneofArgType__source_count: _TypeAlias = _typing.Literal["_source_count", b"_source_count"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__source_count) -> _WhichOneofReturnType__source_count | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Batch: _TypeAlias = Batch  # noqa: Y015
 
@@ -547,6 +549,8 @@ class Record(_message.Message):
     EPOCH_BEFORE_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
+    REPLACED_AT_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The entry's index. Indexes are not consecutive, because Raft's own entries have no records."""
     previous: _builtins.int
@@ -597,6 +601,14 @@ class Record(_message.Message):
     def mirrored(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]:
         """At a mirror, the results and positions of the source's entry in each item. `index` is 0 if that entry was not applied."""
 
+    @_builtins.property
+    def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The inodes that renames have replaced or exchanged."""
+
+    @_builtins.property
+    def replaced_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each of them, the position of the item times 2^32, plus that of the step if the item is a run."""
+
     def __init__(
         self,
         *,
@@ -618,10 +630,12 @@ class Record(_message.Message):
         epoch_before: _builtins.int = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
         mirrored: _abc.Iterable[Global___Record] | None = ...,
+        replaced: _abc.Iterable[_builtins.int] | None = ...,
+        replaced_at: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "count_before", b"count_before", "digest", b"digest", "epoch", b"epoch", "epoch_before", b"epoch_before", "errnos", b"errnos", "index", b"index", "mirrored", b"mirrored", "now_ns", b"now_ns", "numbers", b"numbers", "parents", b"parents", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "count_before", b"count_before", "digest", b"digest", "epoch", b"epoch", "epoch_before", b"epoch_before", "errnos", b"errnos", "index", b"index", "mirrored", b"mirrored", "now_ns", b"now_ns", "numbers", b"numbers", "parents", b"parents", "payload", b"payload", "previous", b"previous", "replaced", b"replaced", "replaced_at", b"replaced_at", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,6 @@
 """The cursor of a changelog reader, and the errors that end a watch (docs/internals/decisions/0107-cursors.md).
 
-    version u8 | epoch u64 | request u16 | count, item, volume, directory, moves, index | digest 8, if index
+    version u8 | epoch u64 | request u32 | count, item, volume, directory, moves, index | digest 8, if index
     | for each earlier epoch: tag u32, count | CRC u16
 
 Numbers without a size are varints, and the whole is written in base64url. Readers treat a cursor as opaque.
@@ -29,7 +29,7 @@ CURSOR_KEY: Final = "keelfs-cursor"
 NODES_KEY: Final = "keelfs-nodes"
 
 _VERSION: Final = 1
-_HEAD: Final = struct.Struct(">BQH")
+_HEAD: Final = struct.Struct(">BQI")
 _TAG: Final = struct.Struct(">I")
 _CRC_BYTES: Final = 2
 _TEXT_MAX: Final = 256
@@ -84,12 +84,14 @@ class Refusal(enum.StrEnum):
 class WatchRefused(ClientError):
     """A watch cannot go on. `cursor` is where a new one can start once the reader has dealt with `reason`, or "".
 
-    `nodes` has the admin addresses of other nodes that may be able to serve the reader.
+    `nodes` has the admin addresses of other nodes that may be able to serve the reader. `is_provisional` means that
+    one of the reader's own nodes, which may have the changes, was unavailable.
     """
 
     def __init__(self, error: ClientError, reason: Refusal, trailers: Mapping[str, str]) -> None:
         super().__init__(str(error), exit_code=error.exit_code, errno=error.errno)
         self.reason = reason
+        self.is_provisional = False
         self.cursor = trailers.get(CURSOR_KEY, "")
         self.nodes = tuple(filter(None, trailers.get(NODES_KEY, "").split(",")))
 
@@ -106,7 +108,7 @@ def tag_of(epoch: int) -> int:
     return epoch >> 32
 
 
-def checksum(data: bytes) -> int:
+def _checksum(data: bytes) -> int:
     return binascii.crc_hqx(data, 0)
 
 
@@ -119,7 +121,7 @@ def encode(cursor: Cursor) -> str:
     for end in cursor.earlier:
         raw += _TAG.pack(end.tag)
         _put_number(raw, end.last)
-    raw += checksum(bytes(raw)).to_bytes(_CRC_BYTES)
+    raw += _checksum(bytes(raw)).to_bytes(_CRC_BYTES)
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
 
 
@@ -141,7 +143,7 @@ def _decode(text: str) -> Cursor:
     body = raw[:-_CRC_BYTES]
     stream = io.BytesIO(body)
     version, epoch, request = _HEAD.unpack(stream.read(_HEAD.size))
-    if version != _VERSION or checksum(body) != int.from_bytes(raw[-_CRC_BYTES:]):
+    if version != _VERSION or _checksum(body) != int.from_bytes(raw[-_CRC_BYTES:]):
         raise ValueError("damaged")
     count, item, volume, directory, moves, record = [_take_number(stream) for _ in range(6)]
     digest = stream.read(DIGEST_BYTES) if record else b""

@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
@@ -35,6 +35,8 @@ from keelfs.rpc.mount_client import calls_for
 
 RETRY_TIMEOUT_S: Final = 60.0
 _RETRY_DELAY_S: Final = 0.3
+#: How long to wait for a node that is down, if no other one has the changes.
+_RESTART_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +203,8 @@ class Changes:
                 # `once`, `from_now` and a path are all interpreted against the current state. So first wait until the changelog
                 # has the changes that are still in the mounts' journals.
                 if not self._has_started and (request.once or request.from_now or request.raw_path):
-                    self._client.sync_changelog(request.volume)
+                    with ignoring(_errno.ENOENT, of=ClientError):  # Watch says what has become of the volume
+                        self._client.sync_changelog(request.volume)
                 for batch in self._client.watch(request):
                     # A node that only accepts the stream must not keep the reader waiting forever.
                     if batch.changes or batch.up_to_date or batch.cursor != self.cursor:
@@ -210,12 +213,18 @@ class Changes:
                     yield batch
             except ClientError as error:
                 failing_s = time.monotonic() if failing_s is None else failing_s
-                if not self._is_transient(error) or time.monotonic() >= failing_s + self._patience_s:
+                if time.monotonic() >= failing_s + self._patience_with(error):
                     raise
                 time.sleep(_RETRY_DELAY_S)
                 self._before_retry()
             else:
                 return
+
+    def _patience_with(self, error: ClientError) -> float:
+        """Return for how many seconds to try again."""
+        if isinstance(error, WatchRefused) and error.is_provisional:
+            return _RESTART_S
+        return self._patience_s if self._is_transient(error) else 0.0
 
     def _is_transient(self, error: ClientError) -> bool:
         if isinstance(error, WatchRefused):
@@ -236,11 +245,18 @@ class Changes:
 def watch(target: str | os.PathLike[str], *, after: str | None = None, done: bool = True, admin: str = "") -> Changes:
     """Watch the changes below `target`: a path on a mount, or keel://host[:port]/volume[/subdir]. Raises ClientError.
 
+    Without `after`, the stream has every change made after this call returns.
     The directory is tracked by its inode, so it may be renamed: resume with the same `target`. Moving a file out of it is
     reported, but later changes to that file are not.
     """
     url = target_url(os.fspath(target))
-    return Changes(calls_for(os.fspath(target), admin), volume=url.volume, path=url.subdir, after=after, done=done)
+    changes = Changes(calls_for(os.fspath(target), admin), volume=url.volume, path=url.subdir, after=after, done=done)
+    try:
+        changes.start()
+    except BaseException:
+        changes.close()
+        raise
+    return changes
 
 
 def target_url(target: str) -> VolumeUrl:

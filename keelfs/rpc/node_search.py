@@ -75,7 +75,12 @@ class NodeSearch:
 
     def best_error(self) -> ClientError:
         """Return the most telling error. Of the nodes that lack the changes, this is the one that has the most."""
-        return min(self._errors, key=_rank)
+        best = min(self._errors, key=_rank)
+        if isinstance(best, WatchRefused) and best.reason in (Refusal.TRIMMED, Refusal.DAMAGED):
+            best.is_provisional = any(
+                error.exit_code == ExitCode.UNAVAILABLE and not isinstance(error, WatchRefused) for error in self._errors
+            )
+        return best
 
 
 def _rank(error: ClientError) -> tuple[int, int]:

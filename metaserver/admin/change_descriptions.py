@@ -28,6 +28,7 @@ from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
+from keelfs.metaserver.changelog.log import place_in_entry
 from keelfs.metaserver.changelog.path_history import Moment, PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
 from keelfs.metaserver.changelog.places import Cursors, LoggedEntry, Start, entries_of
@@ -110,6 +111,9 @@ class Describer:
         try:
             for logged in entries_of(record):
                 outcome = logged.outcome
+                replacing = {
+                    at for at, ino in zip(outcome.replaced_at, outcome.replaced, strict=False) if ino == self._filter.below
+                }
                 async for in_entry, (item_index, part) in paced(enumerate(_parts(logged, record.index))):
                     in_record += 1
                     errno = outcome.errnos[item_index] if item_index < len(outcome.errnos) else 0
@@ -118,7 +122,8 @@ class Describer:
                     if start is not None and start.has_seen(record.index, logged, in_entry, in_record - 1):
                         continue
                     moment = Moment(record.index, items_before + item_index, part.step)
-                    change = await self._change(logged, item_index, part, moment, failed=bool(errno))
+                    replaces = place_in_entry(item_index, part.step) in replacing
+                    change = await self._change(logged, item_index, part, moment, failed=bool(errno), replaces=replaces)
                     if change is None:
                         continue
                     change.index, change.item = record.index, in_record - 1
@@ -134,8 +139,9 @@ class Describer:
             raise Damaged(f"record {record.index} holds no entry") from error
 
     async def _change(
-        self, logged: LoggedEntry, item_index: int, part: _Part, moment: Moment, *, failed: bool
+        self, logged: LoggedEntry, item_index: int, part: _Part, moment: Moment, *, failed: bool, replaces: bool
     ) -> changelog_pb2.Change | None:
+        """Describe a change, or return None if it is not requested. `replaces` is set if it replaces the watched file."""
         kind, op, number = part[:3]
         entry = logged.entry
         item = entry.items[item_index]
@@ -161,7 +167,7 @@ class Describer:
                 new_trail = await self._corrected(new_trail, ino, parent, moment)
             else:
                 trail = await self._corrected(trail, ino, parent, moment)
-        is_below = not below or below in (ino, *trail.through, *new_trail.through)
+        is_below = not below or replaces or below in (ino, *trail.through, *new_trail.through)
         if not (is_below or is_sweeping or (has_effect and kind in _MOVING and await self._moves_watched(moment))):
             return None
         change = changelog_pb2.Change(
@@ -176,6 +182,8 @@ class Describer:
         cred = getattr(op, "cred", None)
         if cred is not None:
             change.uid, change.gid = cred.uid, cred.gid
+        if not below and moment.entry <= self._history.forgotten and _is_about_inode(op):
+            return _with_later_paths(change, trail.path, new_trail.path, rescan=has_effect)
         if change_filter.scope is None:
             shown: changelog_pb2.Change | None = _with_paths(change, trail.path, new_trail.path)
         else:
@@ -303,7 +311,8 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
         return None
     depth, names = trail.through.index(below), components(trail.path)
     is_own_change = change.HasField("uid") and change.uid in scope.grant.users
-    for ino in trail.through[depth : len(names) or None]:
+    # `below` is checked even if it is the changed inode itself, because a forged cursor can name any file.
+    for ino in trail.through[depth : max(len(names), depth + 1) if names else None]:
         directory = footprint.find(scope.txn, ino)
         if not (is_own_change if directory is None else scope.subtree.owns(directory)):
             return None
@@ -327,6 +336,22 @@ def _confined(
 def _with_paths(change: changelog_pb2.Change, path: bytes, new_path: bytes) -> changelog_pb2.Change:
     change.MergeFrom(changelog_pb2.Change(**text_names.fields("path", path), **text_names.fields("new_path", new_path)))
     return change
+
+
+def _with_later_paths(change: changelog_pb2.Change, path: bytes, new_path: bytes, *, rescan: bool) -> changelog_pb2.Change:
+    """Put paths that may be from a later time into the details, where they help a person and mislead no program."""
+    paths = {"later_path": path, "later_new_path": new_path}
+    later = {name: value.decode("utf-8", "backslashreplace") for name, value in paths.items() if value}
+    change.details_json = json.dumps(json.loads(change.details_json) | later, ensure_ascii=False)
+    change.rescan = rescan
+    return change
+
+
+def is_undescribed(record: changelog_pb2.Record) -> bool:
+    """Whether describing a record raises Undescribed."""
+    return not record.mirrored and any(
+        item.HasField("mirror_record") for item in raft_pb2.LogEntry.FromString(record.payload).items
+    )
 
 
 def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:

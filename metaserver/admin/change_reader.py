@@ -11,7 +11,7 @@ from keelfs.core import machine
 from keelfs.core.cluster import history, mirror, positions
 from keelfs.core.cluster.history import Standing
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed, is_undescribed
 from keelfs.metaserver.admin.watched import Watched
 from keelfs.metaserver.changelog import places
 from keelfs.metaserver.changelog.block import Damaged
@@ -152,7 +152,10 @@ class ChangeReader:
             return AdminError(errno.EBADMSG, Refusal.DAMAGED, f"{error}; another node may have them", ((NODES_KEY, nodes),))
         index = await self._oldest()
         if isinstance(error, Undescribed):
-            index = max(index, error.index, await places.search(self._log, lambda record: record.count > 0))
+            first = error.index
+            index = max(
+                index, await places.search(self._log, lambda record: record.index > first and not is_undescribed(record))
+            )
         cursor = self._cursors.text(await places.cursor_at(self._log, index))
         others = f"These nodes may have them: {nodes}. Otherwise" if nodes else "To accept the gap,"
         message = f"this node lacks the changes after the cursor. {others} compare the tree itself, and continue after {cursor}"

@@ -74,7 +74,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def Stat(self, request: changelog_pb2.StatRequest, context: object) -> changelog_pb2.StatReply:
         verdict = await self._freshness.with_owner.verdict() if request.confirm else Verdict(False)
         verdict.require_no_error()
-        log = self._log()
+        log, source = self._log(), mirror.find(self._txn)
         return changelog_pb2.StatReply(
             first=log.first,
             last=log.last.index,
@@ -87,6 +87,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             readers=len(self._readers) + len(self._mirrors) - self._starting,
             cursor=Cursors(self._txn, Cursor()).text(Cursor(log.position, 0, log.last.index, log.last.digest)),
             up_to_date=verdict.is_current,
+            owner=self._resources.cluster_id() if source is None else source.cluster,
+            owner_index=log.last.index if source is None else source.index,
         )
 
     @answering
@@ -128,7 +130,6 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 raise AdminError(errno.EBADMSG, "other-history", f"{problem}, which was restored or is a different cluster")
         async for piece in self._pieces(request.after, request.digest):
             batch = changelog_pb2.Batch(index_applied=self._txn.index_applied, now_ns=machine.last_time(self._txn))
-            batch.source_count = history.position(self._txn).count
             if piece is not None:
                 batch.records, batch.deflated, batch.size = piece.records, piece.deflated, piece.size
                 batch.first, batch.last = piece.first, piece.last.index
@@ -137,7 +138,6 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _source_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
         """Yield the records that this mirror received from its source, unchanged. Raises AdminError when it has no more."""
         feed = ChainedFeed(request.source_cluster, request.after, request.digest)
-        counted_s = self._resources.clock()
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
             report, batch = self._leadership.source_report(), changelog_pb2.Batch()
             if report is None:
@@ -147,8 +147,6 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             else:
                 batch = await asyncio.to_thread(feed.batch, piece)
             batch.index_applied, batch.now_ns, batch.trouble = report.index, report.now_ns, report.trouble
-            if report.counted_s > counted_s:
-                batch.source_count, counted_s = report.source_count, report.counted_s
             yield batch
 
     @streaming
@@ -177,7 +175,17 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         is_current = cursor is not None and await self._confirm(once=request.once)
         if cursor is not None:
             await self._await_position(cursor)
-        target = watched.find(self._txn, request.volume, requested_path(request), cursor or Cursor(), call.tenant, self._find)
+        try:
+            target = watched.find(
+                self._txn, request.volume, requested_path(request), cursor or Cursor(), call.tenant, self._find
+            )
+        except AdminError as error:
+            if error.reason == Refusal.REMOVED and not is_current:
+                raise self._behind("what the cursor watches") from error
+            raise
+        # A cursor can name a directory that is younger than its position. So a node that lags cannot tell that it was removed.
+        if cursor is not None and not (is_current or request.once) and target.absence():
+            raise self._behind("what the cursor watches")
         reader = ChangeReader(self._resources, log, target, effective_only=request.effective_only, entries_max=call.entries_max)
         try:
             if cursor is None:
@@ -221,16 +229,19 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             if standing is Standing.LOST:
                 return
             if self._closed or loop.time() >= deadline_s:
-                message = "this mirror does not have the cursor's position yet; continue at its source, or try again"
-                raise AdminError(errno.EAGAIN, "behind", message, ((NODES_KEY, other_nodes(self._resources)),))
+                raise self._behind("the cursor's position")
             await log.wait_for_record(log.last.index, deadline_s - loop.time())
+
+    def _behind(self, missing: str) -> AdminError:
+        message = f"this site is not up to date, and does not have {missing}; continue at the owner of the data, or try again"
+        return AdminError(errno.EAGAIN, "behind", message, ((NODES_KEY, other_nodes(self._resources)),))
 
     async def _window(self, reader: ChangeReader, until: int) -> _Messages:
         async for message in reader.read(until):
             yield message
 
     async def _history(self, reader: ChangeReader, target: Watched, *, is_current: bool) -> _Messages:
-        absence = await self._absence(target)
+        absence = target.absence() if is_current else ""
         async for message in reader.read(self._log().last.index):
             yield message
         reader.require_unmoved()
@@ -246,7 +257,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         while not self._closed:
             verdict = confirmations.poll()
             news = None if verdict is used else verdict
-            absence = await self._absence(target) if news is not None else ""
+            absence = target.absence() if news is not None else ""
             async for message in reader.read(log.last.index):
                 if message.changes:
                     yield message
@@ -263,13 +274,6 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                     yield heartbeat
             await self._await_news(reader.after, confirmations, used)
         raise _stopping()
-
-    async def _absence(self, target: Watched) -> str:
-        """Say that what is watched is gone, once the changelog has the change that removed it. Otherwise return ""."""
-        absence = target.absence()
-        if absence:
-            await self._read_barrier()  # the entry may be only partly applied
-        return absence
 
     async def _await_news(self, after: int, confirmations: Confirmations, used: Verdict | None) -> None:
         """Wait for records after an index, or for another verdict than `used`."""

@@ -1,7 +1,7 @@
 """Confirms that this node is up to date, before it tells a reader of the changelog so with a heartbeat.
 
 A node is up to date if it has everything that its leader has committed. At a mirror, the leader must also have everything that
-the source had at its next message. All readers share one confirmation, so its cost does not depend on their number.
+the source had when it was asked. All readers share one confirmation, so its cost does not depend on their number.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.core.cluster import history, mirror, succession
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.admin.base_service import AdminPortService
 from keelfs.metaserver.errors import AdminError
@@ -24,6 +24,8 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.raft.errors import ReplicationError
 
 HEARTBEAT_S: Final = 1.0
+#: A mirror that takes longer to get what its source had is not up to date.
+_LAG_MAX_S: Final = 1.0
 _RETRY_S: Final = 0.1
 
 
@@ -40,10 +42,10 @@ class Verdict(NamedTuple):
 
 
 class Confirmations:
-    """Repeats `confirm` while readers ask, with a pause of HEARTBEAT_S. `confirm` gets the time at which a round began."""
+    """Repeats `confirm` while readers ask, with a pause of HEARTBEAT_S."""
 
     def __init__(
-        self, resources: ServerResources, confirm: Callable[[float], Awaitable[bool]], on_verdict: Callable[[], None]
+        self, resources: ServerResources, confirm: Callable[[], Awaitable[bool]], on_verdict: Callable[[], None]
     ) -> None:
         self._resources = resources
         self._confirm = confirm
@@ -57,8 +59,7 @@ class Confirmations:
         """Return the recent verdict, which is a new object after each round, or None while the next one is being sought."""
         if self._verdict is not None and self._resources.clock() < self._expires_s:
             return self._verdict
-        if self._round is None or self._round.done():
-            self._round = self._tasks.start(self._seek())
+        self._running_round()
         return None
 
     @property
@@ -68,16 +69,29 @@ class Confirmations:
         return left_s if left_s > 0 else _RETRY_S if self._round is None or self._round.done() else HEARTBEAT_S
 
     async def verdict(self) -> Verdict:
-        """Return the recent verdict, or wait for the next one."""
-        if self.poll() is None and self._round is not None:
-            await asyncio.wait([self._round])
-        return self._verdict or Verdict(False, _behind("is stopping"))
+        """Return a verdict that covers every change acknowledged before the call."""
+        if self._round is not None and not self._round.done():
+            early = await self._next_verdict()  # its round began before the call, so only a failure counts
+            if early.error is not None:
+                return early
+        return await self._next_verdict()
 
     def close(self) -> None:
         self._tasks.cancel()
 
+    def _running_round(self) -> asyncio.Task[None]:
+        if self._round is None or self._round.done():
+            self._round = self._tasks.start(self._seek())
+        return self._round
+
+    async def _next_verdict(self) -> Verdict:
+        previous = self._verdict
+        await asyncio.wait([self._running_round()])
+        if self._verdict is None or self._verdict is previous:
+            return Verdict(False, _behind("is stopping"))
+        return self._verdict
+
     async def _seek(self) -> None:
-        self._verdict = None
         self._verdict = await self._try_for_a_while()
         self._expires_s = self._resources.clock() + HEARTBEAT_S
         self._on_verdict()
@@ -85,10 +99,10 @@ class Confirmations:
     async def _try_for_a_while(self) -> Verdict:
         """Try again during an election or a switchover, which a stream should outlast."""
         loop = asyncio.get_running_loop()
-        began_s, deadline_s = self._resources.clock(), loop.time() + self._resources.config.wait_max_s
+        deadline_s = loop.time() + self._resources.config.wait_max_s
         while True:
             try:
-                return Verdict(await self._confirm(began_s))
+                return Verdict(await self._confirm())
             except AdminError as error:
                 failure = error
             except (ReplicationError, CallFailed, CorruptState) as error:
@@ -119,42 +133,63 @@ class Freshness(AdminPortService):
             message = f"this cluster was replaced, and gets no more changes; continue at the new owner, {fence.source}"
             raise AdminError(errno.EROFS, Refusal.REPLACED, message, ((NODES_KEY, fence.source),))
 
-    async def _confirm_in_cluster(self, _: float) -> bool:
+    async def _confirm_in_cluster(self) -> bool:
         await self._read_barrier()
         return True
 
-    async def _confirm_with_owner(self, began_s: float) -> bool:
+    async def _confirm_with_owner(self) -> bool:
         was_mirror = mirror.find(self._txn) is not None
         if succession.pause(self._txn) is not None:
             self.require_unfenced()
-        is_current = await self._confirm_with_source(began_s) if was_mirror else True
+        is_current = await self._confirm_with_source() if was_mirror else True
         await self._read_barrier()
         self.require_unfenced()
         if not was_mirror and mirror.find(self._txn) is not None:
             raise _behind("has just become a mirror")
         return is_current
 
-    async def _confirm_with_source(self, began_s: float) -> bool:
+    async def _confirm_with_source(self) -> bool:
+        """Ask the node that supplies the records what it has, and wait for that. Its stream could be backed up."""
         report = self._leadership.source_report()
         if report is None:
             return await self._ask_leader()
-        if report.trouble or report.counted_s < began_s:
-            raise _behind(f"is a mirror that receives no changes: {report.trouble or 'its source is silent'}")
-        while history.position(self._txn).count < report.source_count:
-            if self._resources.clock() > report.counted_s + HEARTBEAT_S:
+        if report.trouble:
+            raise _behind(f"is a mirror that receives no changes: {report.trouble}")
+        reply = await self._ask_supplier(report.address)
+        deadline_s = self._resources.clock() + _LAG_MAX_S
+        while (own := mirror.find(self._txn)) is not None and own.cluster == reply.owner:
+            if own.index >= reply.owner_index:
+                return reply.up_to_date
+            if self._resources.clock() > deadline_s:
                 return False
             await asyncio.sleep(_RETRY_S / 10)
-        return True
+        raise _behind(f"does not follow the same cluster as {report.address}")
+
+    async def _ask_supplier(self, address: str) -> changelog_pb2.StatReply:
+        """Ask the node that this mirror follows, while it does. After a switchover, that node may be asking this one."""
+        asking = asyncio.create_task(self._ask(address))
+        try:
+            while not (await asyncio.wait([asking], timeout=_RETRY_S))[0]:
+                report = self._leadership.source_report()
+                if report is None or report.address != address:
+                    raise _behind(f"no longer follows {address}")
+            return asking.result()
+        finally:
+            asking.cancel()
 
     async def _ask_leader(self) -> bool:
         """Ask this mirror's leader, which alone is connected to the source."""
-        leader, config = self._leadership.leader, self._resources.config
-        if leader is None or leader.name == config.name or self._resources.replicator.membership.is_single:
+        leader = self._leadership.leader
+        if leader is None or leader.name == self._resources.config.name or self._resources.replicator.membership.is_single:
             raise _behind("is a mirror without a leader")
-        async with connected(leader.admin, config.tls) as channel:
-            request = changelog_pb2.StatRequest(confirm=True)
-            reply = await changelog_pb2_grpc.ChangelogStub(channel).Stat(request, timeout=config.wait_max_s + HEARTBEAT_S)
-        return bool(reply.up_to_date)
+        return (await self._ask(leader.admin)).up_to_date
+
+    async def _ask(self, address: str) -> changelog_pb2.StatReply:
+        config, request = self._resources.config, changelog_pb2.StatRequest(confirm=True)
+        async with connected(address, config.tls) as channel:
+            stub = changelog_pb2_grpc.ChangelogStub(channel)
+            reply: changelog_pb2.StatReply = await stub.Stat(request, timeout=config.wait_max_s + HEARTBEAT_S)
+        return reply
 
 
 def _behind(problem: str) -> AdminError:

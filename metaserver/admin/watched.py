@@ -7,6 +7,7 @@ even if another directory has taken the old name. Anybody can forge a cursor, so
 from __future__ import annotations
 
 import errno
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -20,7 +21,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.tenant import GrantScope, Tenant
 from keelfs.metaserver.errors import AdminError
-from keelfs.protocol import cursors, wire
+from keelfs.protocol import wire
 from keelfs.protocol.cursors import Cursor, Refusal
 
 
@@ -116,7 +117,10 @@ def _by_path(txn: ReadTxn, name: str, path: bytes, tenant: Tenant | None, find_v
 def _by_cursor(watched: Watched) -> Watched:
     if watched.tenant is None:
         return watched
-    txn, scope = watched.txn, watched.tenant.scope_of(watched.name, watched.path)
+    try:
+        txn, scope = watched.txn, watched.tenant.scope_of(watched.name, watched.path)
+    except FsError as error:
+        raise AdminError(errno.ENOENT, Refusal.REMOVED, "the grant's directory was removed, so this watch has ended") from error
     confined = Watched(txn, watched.name, watched.path, watched.volume, watched.directory, watched.tenant, scope)
     if scope.subtree.volume != watched.volume:
         raise AdminError(errno.ENOENT, Refusal.REMOVED, "the watched volume was destroyed; start a new watch")
@@ -136,4 +140,4 @@ def _require_watchable(scope: GrantScope, inode: Inode) -> None:
 
 
 def _checksum(name: str, path: bytes) -> int:
-    return cursors.checksum(b"/".join([name.encode(), *components(path)]))
+    return zlib.crc32(b"/".join([name.encode(), *components(path)]))

@@ -41,6 +41,7 @@ _PIECE_BYTES: Final = 1 << 20
 _PIECE_RECORDS: Final = 1 << 13
 
 _INODE: Final = Result._fields.index("inode")
+_OTHER: Final = Result._fields.index("other")
 _INO: Final = Inode._fields.index("ino")
 _PARENT: Final = Inode._fields.index("parent")
 _VERSION: Final = Inode._fields.index("version")
@@ -69,6 +70,7 @@ class Outcome(NamedTuple):
     step_numbers: Sequence[int] = ()
     unchanged_steps: Sequence[int] = ()
     mirrored: Sequence[Outcome] = ()
+    replaced: Sequence[tuple[int, int]] = ()  # the place in the entry, and the inode
 
 
 class MemoryRecord(NamedTuple):
@@ -182,6 +184,7 @@ class Changelog:
         self._last = self._restart = base
         self.position = position
         self.history.begin(sessions)
+        self.history.forgotten = base.index  # a reader may be in the middle of earlier records
         self._news.notify_all()
 
     def freeze(self) -> None:
@@ -344,6 +347,7 @@ def _outcome(
     parents: list[int] = []
     unchanged: list[int] = []
     step_inodes: list[Any] = []
+    replaced: list[tuple[int, int]] = []
     for result in results:
         inode: Any = result[_INODE]
         if inode is None:
@@ -360,12 +364,25 @@ def _outcome(
                 unchanged.append(len(numbers))
             elif result.parts:
                 step_inodes += [part[_INODE] for part in result.parts]
+                replaced += _replaced(len(numbers), result.parts)
+            elif result[_OTHER] is not None:
+                replaced += _replaced(len(numbers), [result])
             numbers.append(inode[_INO])
             parents.append(inode[_PARENT])
     step_numbers = step_inodes and [inode[_INO] for inode in step_inodes]
     unchanged_steps = step_inodes and [step for step, inode in enumerate(step_inodes) if inode[_VERSION] != version]
     mirrored = _mirrored(items, results, before) if has_source_entries(items) else ()
-    return Outcome(index, before, position, errnos, numbers, parents, unchanged, step_numbers, unchanged_steps, mirrored)
+    return Outcome(
+        index, before, position, errnos, numbers, parents, unchanged, step_numbers, unchanged_steps, mirrored, replaced
+    )
+
+
+def place_in_entry(item: int, step: int) -> int:
+    return item << 32 | step
+
+
+def _replaced(item: int, steps: Sequence[Any]) -> list[tuple[int, int]]:
+    return [(place_in_entry(item, step), part[_OTHER][_INO]) for step, part in enumerate(steps) if part[_OTHER] is not None]
 
 
 def _mirrored(items: Sequence[Item], results: Sequence[Result], before: Position) -> list[Outcome]:
@@ -411,6 +428,9 @@ def _put_outcome(record: changelog_pb2.Record, outcome: Outcome) -> None:
     if outcome.step_numbers:
         record.step_numbers.extend(outcome.step_numbers)
         record.unchanged_steps.extend(outcome.unchanged_steps)
+    for at, ino in outcome.replaced:
+        record.replaced_at.append(at)
+        record.replaced.append(ino)
     for mirrored in outcome.mirrored:
         _put_outcome(record.mirrored.add(), mirrored)
 

@@ -98,13 +98,6 @@ class PathHistory:
             self._add(fact)
         return facts
 
-    def learn_early(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Record the moves of an entry that is only partly applied, because the state shows them already."""
-        for position, (item, result) in enumerate(zip(items, results, strict=False)):
-            if type(item.op) in _MOVING_OPS and not result.errno and not result.again:
-                for fact in self._learn(Moment(index, position), item.op, result):
-                    self._add(fact)
-
     def is_moved_at(self, directory: int, when: Moment) -> bool:
         """Whether the change at `when` has moved or removed the directory."""
         former = self.former_name(directory, when)
@@ -170,8 +163,6 @@ class PathHistory:
             self._closed.put(fact.session, SessionInfo(fact.volume_id, fact.client, fact.identity))
             return
         until = Moment(fact.index, fact.item, fact.step)
-        if until <= self.moved(fact.directory):
-            return  # known from `learn_early`
         self._moves.setdefault(fact.directory, []).append(FormerName(until, fact.parent, fact.name))
         self._order.append(fact.directory)
         if len(self._order) > FACTS_MAX:

@@ -83,7 +83,13 @@ async def search(log: Changelog, is_reached: Callable[[changelog_pb2.Record], bo
     low, high = max(log.first - 1, 0), log.last.index
     while low < high:
         middle = (low + high) // 2
-        piece = await log.read(middle)
+        try:
+            piece = await log.read(middle)
+        except Trimmed:
+            if log.first - 1 <= middle:
+                raise
+            low = log.first - 1  # the changelog was trimmed meanwhile
+            continue
         records = list(piece.decode().records) if piece is not None else []
         found = bisect_left(records, True, key=is_reached)
         if not records:
@@ -122,14 +128,16 @@ async def locate(log: Changelog, cursor: Cursor) -> Start:
         if cursor.record <= oldest:
             raise Trimmed(cursor.record, log.first)
         raise OtherHistory("the cursor is older than the cluster's positions, and so is valid only at the site that made it")
-    base = (await cursor_at(log, oldest)).position.count
-    needs_own_entry = bool(cursor.item) and not cursor.record
-    if count < base or (count == base and needs_own_entry) or (cursor.position == START and oldest):
+    if cursor.position == START and oldest:
         raise Trimmed(oldest, log.first)
-    if cursor.record:
-        following = await search(log, lambda record: record.count > count)
-        return Start(following, Cursor(cursor.position))
-    return Start(await search(log, lambda record: record.count >= count), cursor)
+    first_count = count + 1 if cursor.record else count
+    found = await search(log, lambda record: record.count >= first_count)
+    if found < max(log.first, 1):  # no record precedes it, so the cursor may be older than the changelog
+        base = (await cursor_at(log, found)).position.count
+        needs_own_entry = bool(cursor.item) and not cursor.record
+        if count < base or (count == base and needs_own_entry):
+            raise Trimmed(found, log.first)
+    return Start(found, Cursor(cursor.position) if cursor.record else cursor)
 
 
 async def _has_record(log: Changelog, cursor: Cursor) -> bool:

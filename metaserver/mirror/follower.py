@@ -72,8 +72,7 @@ class SourceReport(NamedTuple):
     """The source's latest status, received at the monotonic time `at_s`.
 
     `trouble` is the reason why no records arrive, or empty. `needs_copy` means that the source no longer has the next records,
-    so this mirror needs a new copy of its state. `source_count` is the count of the source's position, as it was learned at the
-    time `counted_s`.
+    so this mirror needs a new copy of its state. `address` is that of the node that has sent the status.
     """
 
     index: int = 0  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -81,8 +80,7 @@ class SourceReport(NamedTuple):
     at_s: float = 0.0
     trouble: str = "the source has not been reached yet"
     needs_copy: bool = False
-    source_count: int = 0
-    counted_s: float = -math.inf
+    address: str = ""
 
 
 class Follower:
@@ -202,11 +200,8 @@ class Follower:
                     batch = await stream.read()
                 if not isinstance(batch, changelog_pb2.Batch):
                     raise ConnectionError("it has ended the stream")
-                count, counted_s = self.source_report.source_count, self.source_report.counted_s
-                if batch.HasField("source_count"):
-                    count, counted_s = batch.source_count, self._clock()
                 self.source_report = SourceReport(
-                    batch.index_applied, batch.now_ns, self._clock(), batch.trouble, source_count=count, counted_s=counted_s
+                    batch.index_applied, batch.now_ns, self._clock(), batch.trouble, address=address
                 )
                 self.has_other_history = False
                 if not batch.trouble:

@@ -178,8 +178,6 @@ class Applier:
             )
             if not is_complete:
                 self._unfinished = work
-                if changelog is not None:
-                    changelog.history.learn_early(index, entry.items, work.results)
                 if self.observers is not None:
                     self.observers.on_costly(entry.items, work.costs)
                 return UNFINISHED

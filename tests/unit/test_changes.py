@@ -14,10 +14,11 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.history import Position
 from keelfs.protocol import cursors
-from keelfs.protocol.cursors import Cursor, EpochEnd
+from keelfs.protocol.cursors import Cursor, EpochEnd, Refusal, WatchRefused
 from keelfs.protos import changelog_pb2
 from keelfs.rpc import changes
 from keelfs.rpc.changes import BEGINNING, Changes
+from keelfs.rpc.node_search import NodeSearch
 
 
 def cursor_after(index: int, item: int) -> str:
@@ -106,6 +107,28 @@ def test_a_permanent_error_is_not_retried() -> None:
         next(stream(Trimmed([], [], 1)))
 
 
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_gap_is_accepted_only_after_a_wait_for_a_node_that_is_down(monkeypatch: pytest.MonkeyPatch, returns: bool) -> None:
+    attempts = itertools.count()
+
+    class Restarting(Node):
+        def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
+            if returns and next(attempts) == 2:
+                return super().watch(request)
+            search = NodeSearch(["a", "b"], request)
+            search.note_failure("a", WatchRefused(ClientError("lacks them"), Refusal.TRIMMED, {}), ())
+            search.note_failure("b", ClientError("down", exit_code=ExitCode.UNAVAILABLE), ())
+            raise search.best_error()
+
+    monkeypatch.setattr(changes, "_RETRY_DELAY_S", 0.01)
+    if returns:
+        assert len(list(stream(Restarting([1], [], 1)))) == 1
+    else:
+        monkeypatch.setattr(changes, "_RESTART_S", 0.05)
+        with pytest.raises(WatchRefused, match="lacks them"):
+            next(stream(Restarting([1], [], 1)))
+
+
 def test_a_node_that_accepts_a_stream_and_ends_it_does_not_keep_the_reader_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     class CutOff(Node):
         def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
@@ -126,11 +149,11 @@ def test_invalid_cursors_are_rejected(text: str) -> None:
 def test_cursors_round_trip_through_text() -> None:
     largest = 2**64 - 1
     earlier = (EpochEnd(2**32 - 1, largest),) * cursors.EARLIER_MAX
-    cursor = Cursor(Position(largest, largest), largest, largest, b"12345678", 2**32 - 1, largest, 65535, largest, earlier)
+    cursor = Cursor(Position(largest, largest), largest, largest, b"12345678", 2**32 - 1, largest, 2**32 - 1, largest, earlier)
     assert cursors.decode(cursors.encode(cursor)) == cursor
 
 
 def test_a_stored_cursor_keeps_its_meaning() -> None:
-    cursor = Cursor(Position(4711, 0x0102030405060708), 3, 0, b"", 1, 300, 0x0A0B, 2, (EpochEnd(0x11121314, 4000),))
-    text = "AQECAwQFBgcICgvnJAMBrAICABESExSgH2Vc"
+    cursor = Cursor(Position(4711, 0x0102030405060708), 3, 0, b"", 1, 300, 0x0A0B0C0D, 2, (EpochEnd(0x11121314, 4000),))
+    text = "AQECAwQFBgcICgsMDeckAwGsAgIAERITFKAfPPE"
     assert (cursors.encode(cursor), cursors.decode(text)) == (text, cursor)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import takewhile
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import changelog_pb2
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.rpc.changes import Change
 
 #: Operations that change no user's files: sessions, mirrors, and the cleanup of earlier removals.
 _IGNORED_OPS: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})
+_END: Final = 2**64 - 1  # the node catches up, and then stops at its newest record
 
 
 def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
@@ -34,10 +37,14 @@ def find(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> Iterat
     """Yield the lost changes in order, and close the client at the end. Raises ClientError."""
     begin = max(status.replaced_at, trimmed_through(client, status))
     with closing(client):
-        until = client.changelog_stat().last
-        request = changelog_pb2.WatchRequest(after=begin, until=until, effective_only=True, once=True)
-        for change in (change for batch in client.watch(request) for change in batch.changes):
-            if change.op == "fence":
-                return
-            if change.op not in _IGNORED_OPS:
-                yield Change.of(change)
+        request = changelog_pb2.WatchRequest(after=begin, until=_END, effective_only=True, once=True)
+        has_gap = False
+        for batch in client.watch(request):
+            has_gap |= batch.has_gap
+            changes = list(takewhile(lambda change: change.op != "fence", batch.changes))
+            yield from (Change.of(change) for change in changes if change.op not in _IGNORED_OPS)
+            if len(changes) < len(batch.changes):
+                break
+    if has_gap:
+        message = "some lost changes are not listed, because the changelog does not describe them; compare the trees themselves"
+        raise ClientError(message, exit_code=ExitCode.PARTIAL)

@@ -29,7 +29,7 @@ from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
 _GAPS = {
-    Refusal.TRIMMED: "the nodes that could be asked lack the earlier changes",
+    Refusal.TRIMMED: "the nodes that could be asked lack some of the changes",
     Refusal.MOVED: "it begins where the volume moved to its present Raft group",
 }
 
@@ -143,6 +143,7 @@ def watch(
     if names_volume(target):
         url = target_url(target)
         volume, path = url.volume, url.subdir
+    gaps: list[str] = []
     reader = _client(target, admin_at)
     if isinstance(reader, MountCalls) and reader.uid_in(volume):
         say("this leaves out changes in subdirectories that belong to other users")
@@ -157,32 +158,34 @@ def watch(
         def watch_tree(name: str, top: bytes, relative_path: str) -> Iterator[Change]:
             client = calls_for(os.path.join(target, relative_path) if isinstance(reader, MountCalls) else target, admin_at)
             with Changes(client, volume=name, path=top, after=begin, done=not everything, once=history) as tree_changes:
-                yield from _recorded(tree_changes, name, from_oldest=True) if history else tree_changes
+                yield from _recorded(tree_changes, name, gaps) if history else tree_changes
 
         # With `cross`, threads read the sources. They must not use `changes`, which could not be closed during their read.
         sources = (
             [watch_tree(volume, path, ""), *(watch_tree(attachment.volume, b"", attachment.path) for attachment in attached)]
             if cross
-            else [_recorded(changes, volume, from_oldest=not after) if history else changes]
+            else [_recorded(changes, volume, gaps) if history else changes]
         )
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else format_change(change), flush=not history)
+    if gaps:
+        raise ClientError("; ".join(dict.fromkeys(gaps)), exit_code=ExitCode.PARTIAL)
 
 
-def _recorded(changes: Changes, volume: str, *, from_oldest: bool) -> Iterator[Change]:
-    """Yield the recorded changes, and say if they are not all. With `from_oldest`, go on after those that no node has."""
+def _recorded(changes: Changes, volume: str, gaps: list[str]) -> Iterator[Change]:
+    """Yield the recorded changes that any node has, and add to `gaps` what is missing."""
     history = f"this history of {volume}" if volume else "this history"
     while True:
         try:
             yield from changes
             break
         except WatchRefused as refusal:
-            if not (from_oldest and refusal.reason in _GAPS and refusal.cursor not in ("", changes.cursor)):
+            if refusal.reason not in _GAPS or refusal.cursor in ("", changes.cursor):
                 raise
-            say(f"{history} is incomplete: {_GAPS[refusal.reason]}")
+            gaps.append(f"{history} is incomplete: {_GAPS[refusal.reason]}")
             changes.skip_to(refusal.cursor)
     if not changes.is_up_to_date:
-        say(f"{history} may lack the newest changes: this site is not up to date; ask the one that owns the data")
+        gaps.append(f"{history} may lack the newest changes: this site is not up to date; ask the one that owns the data")
 
 
 def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:

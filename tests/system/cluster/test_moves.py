@@ -23,6 +23,7 @@ import pytest
 from keelfs.admin.node import local_plan
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import changelog_pb2
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME, Cluster
@@ -189,7 +190,8 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
             list(changes)
         assert "lacks its earlier changes" in cluster.keelfs("watch", cluster.url, "--after", cursor, check=False).stderr
         (mount / "new").mkdir()
-        assert f"{VOLUME}:/new" in cluster.keelfs("watch", cluster.url, "--history").stdout
+        shown = cluster.keelfs("watch", cluster.url, "--history", check=False)
+        assert (f"{VOLUME}:/new" in shown.stdout, shown.returncode) == (True, ExitCode.PARTIAL)
 
         assert "removed" in cluster.keelfs("trash", "list", cluster.url).stdout
         cluster.keelfs("trash", "restore", mount, "removed")

@@ -11,13 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
-from keelfs.core import machine, reads
+from keelfs.core import reads
 from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.replica.applier import Applier
-from keelfs.metaserver.replica.stepwise import Application
 from keelfs.protos import meta_pb2, raft_pb2
 from tests.kit.servers.faulty_disk import FaultyDisk
 
@@ -252,24 +251,6 @@ async def test_a_subtree_filter_follows_its_directory_through_renames() -> None:
         ("rename", "/mine", "/yours"),
         ("create", "/yours/h", ""),
     ]
-
-
-async def test_paths_are_right_while_an_entry_that_moves_a_directory_is_half_applied(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = LoggedState()
-    root = state.volume.root
-    watched = state.change(mkdir=meta_pb2.MkDir(parent=root, name=b"watched")).inode.ino
-    leaving = state.change(mkdir=meta_pb2.MkDir(parent=watched, name=b"leaving")).inode.ino
-    start = state.index
-    state.change(mkdir=meta_pb2.MkDir(parent=leaving, name=b"early"))
-
-    def pause_after_one_item(work: Application) -> bool:
-        work.results.append(next(iter(machine.steps(state.store, work.entry))))
-        return False
-
-    monkeypatch.setattr(Application, "advance", pause_after_one_item)
-    state.apply_batch([meta_pb2.Request(rename=meta_pb2.Rename(parent=watched, name=b"leaving", parent2=root, name2=b"left"))])
-    assert state.path(leaving) == b"/left"
-    assert [change.path for change in await state.read_changes(start, below=watched)] == ["/watched/leaving/early"]
 
 
 async def test_operations_that_changed_nothing_are_marked() -> None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import binascii
 import contextlib
 import errno
+import itertools
+import json
 import random
 import shutil
 from typing import Any
@@ -12,18 +15,20 @@ from typing import Any
 import grpc
 import pytest
 
+from keelfs.admin.mirror import lost_changes
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import watch as command
 from keelfs.core import entry as ops
-from keelfs.core.cluster import history, moves
+from keelfs.core.cluster import formats, history, moves
 from keelfs.core.entry import RENAME_EXCHANGE, ROOT
 from keelfs.core.model import Limits
 from keelfs.metaserver.admin import change_reader, changelog_service, freshness, gate
-from keelfs.metaserver.changelog import path_history
-from keelfs.metaserver.mirror import follower
+from keelfs.metaserver.changelog import log, path_history, places
 from keelfs.protocol import cursors
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, policy_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc import changes as api
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.rpc.changes import BEGINNING, Changes, Refusal, WatchRefused
 from tests.kit.servers.granted import secured
@@ -183,6 +188,44 @@ async def test_the_cursor_of_another_directory_is_refused_and_that_of_a_wider_wa
         assert [(await read(site, path="b", cursor=cursor)).paths for cursor in wider] == [["/b/new"]] * 2
 
 
+async def test_the_cursor_of_a_path_with_the_same_short_checksum_is_refused(tmp_path):
+    wanted = binascii.crc_hqx(b"vol/a", 0)
+    twin = next(str(number) for number in itertools.count() if binascii.crc_hqx(b"vol/%d" % number, 0) == wanted)
+    async with serving(tmp_path) as site:
+        peer = await site.peer()
+        await mkdir(peer, "a")
+        await mkdir(peer, twin)
+        assert (await read(site, path=twin, cursor=(await read(site, path="a")).cursor)).reason == "bad-cursor"
+
+
+async def test_a_watch_in_python_starts_at_the_call_and_not_at_the_first_iteration(tmp_path):
+    async with serving(tmp_path) as site:
+        peer = await site.peer()
+        with await asyncio.to_thread(api.watch, f"keel://{site.listen}/vol", admin=site.admin) as changes:
+            assert changes.cursor
+            await mkdir(peer, "first")
+            assert (await asyncio.to_thread(next, changes)).path == b"/first"
+
+
+async def test_a_cursor_stays_valid_after_a_crash_whose_records_are_replayed(tmp_path):
+    async with serving(tmp_path / "disk") as site, site.admin_stub() as stub:
+        peer = await site.peer()
+        watched = await mkdir(peer, "d")
+        await stub.Checkpoint(admin_pb2.CheckpointRequest())
+        await mkdir(peer, "in", await mkdir(peer, "sub", watched))
+        await rename(peer, "sub", "out", watched)
+        before = [(change.path, change.cursor) for change in (await read(site, path="d")).changes]
+        assert site.server._feed._log().pending_bytes
+        shutil.copytree(tmp_path / "disk", tmp_path / "crashed", ignore=shutil.ignore_patterns("admin"))  # it has sockets
+    for name in ("state", "changelog", "log"):
+        shutil.rmtree(tmp_path / "disk" / name, ignore_errors=True)
+    shutil.copytree(tmp_path / "crashed", tmp_path / "disk", dirs_exist_ok=True)
+    async with serving(tmp_path / "disk", volume=False) as site:
+        for seen, (_, cursor) in enumerate(before, 1):
+            rest = await read(site, path="d", cursor=cursor)
+            assert (rest.reason, [(change.path, change.cursor) for change in rest.changes]) == (None, before[seen:])
+
+
 # --- other histories ---
 
 
@@ -321,14 +364,81 @@ async def test_a_mirror_without_its_source_ends_its_streams_but_shows_its_histor
             assert (recorded.paths, recorded.messages[-1].up_to_date) == (["/last"], False)
 
 
-async def test_a_mirror_that_has_not_applied_what_it_has_heard_of_sends_no_heartbeat(tmp_path):
-    async with sites(tmp_path, "west") as (east, west), feed(west) as stub:
-        following: follower.Follower = west.server.leader_state.follower
-        async with following.proposing:
-            await east.peer()
-            await until(lambda: following.source_report.source_count > history.position(west.server.store).count)
-            following.source_report = following.source_report._replace(counted_s=west.server._feed._resources.clock() + 0.5)
-            assert not (await stub.Stat(changelog_pb2.StatRequest(confirm=True))).up_to_date
+async def is_up_to_date(site):
+    async with feed(site) as stub:
+        return (await stub.Stat(changelog_pb2.StatRequest(confirm=True))).up_to_date
+
+
+@pytest.mark.parametrize("state_format", [9, formats.NEWEST])
+async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up(tmp_path, monkeypatch, state_format):
+    """Regression: each old batch looked like news from the source. In format 9, all counts are 0."""
+    monkeypatch.setattr(formats, "NEWEST", state_format)
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        await equal(east, west)
+        following, turns = west.server.leader_state.follower, asyncio.Semaphore(0)
+        apply_batch = following._apply_batch
+
+        async def apply_in_turn(batch):
+            await turns.acquire()
+            await apply_batch(batch)
+
+        monkeypatch.setattr(following, "_apply_batch", apply_in_turn)
+        async with feed(east) as stub:
+            batches = stub.Follow(changelog_pb2.FollowRequest(after=east.server.store.index_applied))
+            for name in "abc":
+                await mkdir(peer, name)
+                while not (await batches.read()).last:
+                    pass
+        asking = asyncio.create_task(is_up_to_date(west))
+        await until(lambda: west.server._feed._freshness.with_owner._round is not None)
+        turns.release()
+        assert not await asking
+        async with live(west) as stream:
+            for _ in range(100):
+                turns.release()
+            await until(lambda: stream.messages[-1].up_to_date)
+            heartbeat = next(message for message in stream.messages if message.up_to_date)
+            assert heartbeat.index == west.server._feed._log().last.index
+
+
+async def test_a_chained_mirror_is_up_to_date_only_if_the_one_before_it_is(tmp_path):
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        await equal(east, west)
+        create_mirror_data(west, tmp_path / "far")
+        async with serving(tmp_path / "far", volume=False) as far, live(far) as stream:
+            assert far.server.leader_state.follower.source_report.address == west.admin
+            await until(lambda: stream.messages[-1].up_to_date)
+            async with west.server.leader_state.follower.proposing:
+                await mkdir(peer, "new")
+                assert not await is_up_to_date(far)
+            await until(lambda: stream.paths and stream.messages[-1].up_to_date)
+            assert stream.changes[-1].cursor == (await read(east)).changes[-1].cursor
+
+
+async def test_a_mirror_of_an_idle_source_that_has_restarted_is_up_to_date(tmp_path):
+    async with sites(tmp_path, "west") as (east, west):
+        await east.server.stop()
+        async with serving(tmp_path / "home", volume=False, listen=east.listen, admin=east.admin):
+            assert await is_up_to_date(west)
+
+
+@pytest.mark.parametrize("young", ["directory", "volume"])
+async def test_a_mirror_that_lags_does_not_call_removed_what_it_has_not_got_yet(tmp_path, young):
+    async with sites(tmp_path, "west") as (east, west), feed(east) as stub:
+        peer = await east.peer()
+        await equal(east, west)
+        early = (await stub.Stat(changelog_pb2.StatRequest())).cursor
+        assert await is_up_to_date(west)  # this verdict must not be used again
+        async with west.server.leader_state.follower.proposing:
+            await (mkdir(peer, "new") if young == "directory" else east.make_volume("new"))
+            request = {"path" if young == "directory" else "volume": "new"}
+            cursor = (await read(east, cursor=early, **request)).messages[0].cursor
+            async with live(west, cursor=cursor, **request) as stream:
+                assert (stream.reason, stream.trailers["keelfs-nodes"]) == ("behind", east.admin)
+            recorded = await read(west, cursor=cursor, **request)
+            assert (recorded.reason, recorded.messages[-1].up_to_date) == (None, False)
 
 
 async def test_all_readers_share_one_confirmation(tmp_path, monkeypatch):
@@ -401,6 +511,58 @@ async def test_a_watch_says_when_its_directory_is_removed(tmp_path, how, trash_d
             assert [change.op for change in stream.changes] == [change.op for change in away.changes] == [op]
 
 
+@pytest.mark.parametrize("path", ["d/c1", "d/c1/sub"])
+async def test_a_watch_says_when_a_policy_removes_its_directory(tmp_path, path):
+    async with serving(tmp_path) as site, site.admin_stub() as stub:
+        peer = await site.peer()
+        top = await mkdir(peer, "d")
+        for name in ("c1", "c2"):
+            file = ino_of(await peer.create(b"f", await mkdir(peer, "sub", await mkdir(peer, name, top))))
+            await peer.change(fallocate=pb.Fallocate(ino=file, length=1))
+        await peer.send(pb.ClientFrame(detach=True))
+        await peer.ending()
+        await serve(site, ops.SetVolume(1, '{"trash_days": 1}'))
+        await serve(site, ops.SetPolicy(top, "remove name=c* keep=1 unmodified=0s"))
+        async with live(site, path=path) as stream:
+            cursor = stream.cursor
+            await stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol", path=b"d"))
+            await stream.ended()
+        for reader in (stream, await read(site, path=path, cursor=cursor)):
+            assert (reader.reason, [(change.op, change.path) for change in reader.changes]) == (
+                "removed",
+                [("expire", "/d/c1")],
+            )
+
+
+@pytest.mark.parametrize("in_run", [False, True])
+async def test_a_watched_file_that_is_replaced_gets_the_rename_before_the_error(tmp_path, in_run):
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        await equal(east, west)
+        for name in (b"f", b"g", b"new f", b"new g"):
+            await peer.create(name)
+        cursor = (await read(east, path="f")).cursor
+        renames = [pb.Rename(parent=peer.root, name=b"new " + name, parent2=peer.root, name2=name) for name in (b"g", b"f")]
+        for op in [{"run": pb.Run(steps=[{"rename": op} for op in renames])}] if in_run else [{"rename": op} for op in renames]:
+            assert not (await peer.change(**op)).errno
+        await equal(east, west)
+        for site in (east, west):
+            away = await read(site, path="f", cursor=cursor)
+            assert (away.reason, [(change.op, change.new_path) for change in away.changes]) == ("removed", [("rename", "/f")])
+
+
+@pytest.mark.parametrize("path", [b"", b"d"])
+async def test_a_reader_in_python_learns_that_its_volume_was_destroyed(tmp_path, path):
+    async with serving(tmp_path) as site:
+        await mkdir(await site.peer(), "d")
+        cursor = (await read(site, raw_path=path)).cursor
+        while (await serve(site, ops.DestroyVolume(1, 100))).count:
+            pass
+        with pytest.raises(WatchRefused) as refused:
+            await read_in_python(site, cursor, path=path)
+        assert refused.value.reason is Refusal.REMOVED
+
+
 async def test_a_reader_that_was_away_gets_the_changes_of_files_and_trees_that_are_gone(tmp_path):
     async with serving(tmp_path) as site:
         peer = await site.peer()
@@ -453,6 +615,19 @@ async def test_a_node_that_has_forgotten_old_paths_refuses_to_filter_by_director
         assert not (await read(site, path="d", cursor=refused.trailers["keelfs-cursor"])).reason
 
 
+async def test_a_watch_of_a_volume_gets_no_paths_that_may_be_wrong(tmp_path, monkeypatch):
+    monkeypatch.setattr(path_history, "FACTS_MAX", 1)
+    async with serving(tmp_path) as site:
+        peer = await site.peer()
+        cursor = (await read(site, from_now=True)).cursor
+        await mkdir(peer, "in", await mkdir(peer, "a"))
+        await rename(peer, "a", "b")
+        await rename(peer, "b", "c")
+        changes = (await read(site, cursor=cursor)).changes
+        assert [(change.path, change.rescan) for change in changes] == [("", True)] * 3 + [("/b", False)]
+        assert json.loads(changes[1].details_json)["later_path"] == "/b/in"
+
+
 async def test_a_cursor_from_before_a_volumes_move_is_refused(tmp_path, monkeypatch):
     async with serving(tmp_path) as site, live(site) as stream:
         peer = await site.peer()
@@ -484,7 +659,112 @@ async def test_a_forged_cursor_shows_a_tenant_nothing_outside_its_grant(tmp_path
             assert (await stream.ended()).reason == "removed"
 
 
+async def test_a_forged_cursor_shows_a_user_nothing_of_another_users_file(tmp_path):
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        peer = await site.admin.peer()
+        ann, bob = (pb.Cred(uid=uid, gid=uid, skip_checks=True) for uid in (1000, 2000))
+        await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"ann", mode=0o700, cred=ann))
+        private = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"bob", mode=0o700, cred=bob)))
+        file = ino_of(await peer.change(create=pb.Create(parent=private, name=b"secret", mode=0o600, cred=bob)))
+        directory = ino_of(await peer.change(mkdir=pb.MkDir(parent=private, name=b"plans", mode=0o700, cred=bob)))
+        await site.grant("team", volume="vol", users=(1000,), groups=(1000,))
+        cursor = cursors.decode((await read(site.client("team"), path="ann")).cursor)
+        for ino in (file, directory):
+            assert not (await peer.change(setxattr=pb.SetXattr(ino=ino, name=b"user.merger", value=b"x", cred=bob))).errno
+            forged = await read(site.client("team"), path="ann", cursor=cursors.encode(cursor._replace(directory=ino)))
+            assert (forged.changes, forged.reason) == ([], "removed")
+
+
 # --- missing records ---
+
+
+async def test_a_state_image_under_a_slow_reader_ends_its_stream_before_it_skips_a_change(tmp_path, monkeypatch):
+    async with serving(tmp_path) as site:
+        peer = await site.peer()
+        watched = await mkdir(peer, "d")
+        leaving = await mkdir(peer, "leaving", watched)
+        cursor = (await read(site, path="d")).cursor
+        await mkdir(peer, "in", leaving)
+        changelog = site.server._feed._log()
+        read_piece = changelog.read
+
+        async def read_and_install(after):
+            """Return a piece, and meanwhile get a state whose last move has left no fact here."""
+            piece = await read_piece(after)
+            monkeypatch.setattr(changelog, "read", read_piece)
+            monkeypatch.setattr(changelog.history, "learn", lambda *_: [])
+            await rename(peer, "leaving", "left", watched)
+            changelog.restart(changelog.last, (), changelog.position)
+            return piece
+
+        start_at = change_reader.ChangeReader.start_at
+
+        async def start_and_stall(reader, cursor):
+            await start_at(reader, cursor)
+            monkeypatch.setattr(changelog, "read", read_and_install)
+
+        monkeypatch.setattr(change_reader.ChangeReader, "start_at", start_and_stall)
+        stream = await read(site, path="d", cursor=cursor)
+        assert (stream.reason, stream.cursor) == ("trimmed", cursor)
+
+
+@pytest.mark.parametrize("trouble", ["trimmed meanwhile", "damaged"])
+async def test_a_recent_cursor_does_not_depend_on_the_oldest_records(tmp_path, monkeypatch, trouble):
+    async with serving(tmp_path) as site:
+        peer, changelog = await site.peer(), site.server._feed._log()
+        for number in range(8):
+            await mkdir(peer, str(number))
+        cursor, kept_after = cursors.decode((await read(site)).cursor), changelog.last.index - 2
+        read_piece = changelog.read
+
+        async def read_unless_old(after):
+            if trouble == "damaged" and after < 2:
+                raise log.Damaged("the oldest block")
+            if trouble != "damaged" and after < kept_after:
+                monkeypatch.setattr(log.Changelog, "first", kept_after + 1)
+                raise log.Trimmed(after, kept_after + 1)
+            return await read_piece(after)
+
+        monkeypatch.setattr(changelog, "read", read_unless_old)
+        assert (await places.locate(changelog, cursor)).after == changelog.last.index - 1
+
+
+async def test_a_mirrors_records_from_the_previous_release_hide_no_later_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(formats, "NEWEST", 9)
+    async with sites(tmp_path, "west") as (east, west):
+        cursor = (await read(west, from_now=True)).cursor
+        with monkeypatch.context() as old_release:
+            old_release.setattr(log, "_mirrored", lambda *_: [])
+            peer = await east.peer()
+            for name in "abc":
+                await mkdir(peer, name)
+                await equal(east, west)
+        await mkdir(peer, "readable")
+        await equal(east, west)
+        refused = await read(west, cursor=cursor)
+        assert refused.reason == "trimmed"
+        assert (await read(west, cursor=refused.trailers["keelfs-cursor"])).paths == ["/readable"]
+
+
+async def test_the_list_of_lost_changes_has_the_newest_ones_and_reports_a_gap():
+    class Lagging:
+        """A node that catches up only when it is asked for changes."""
+
+        def changelog_stat(self):
+            return changelog_pb2.StatReply(first=1, last=6)
+
+        def watch(self, request):
+            changes = [{"index": 6, "op": "mkdir"}, {"index": 7, "op": "rmdir"}, {"index": 8, "op": "fence"}]
+            yield changelog_pb2.Changes(changes=[each for each in changes if each["index"] <= request.until], has_gap=True)
+
+        def close(self):
+            pass
+
+    lost = lost_changes.find(Lagging(), changelog_pb2.MirrorStatusReply(replaced_at=5))
+    assert [change.op for change in itertools.islice(lost, 2)] == ["mkdir", "rmdir"]
+    with pytest.raises(ClientError, match="not listed"):
+        next(lost)
 
 
 async def test_a_node_that_lacks_old_records_sends_the_reader_to_one_that_has_them(tmp_path):
@@ -506,12 +786,27 @@ async def test_a_history_that_no_node_has_completely_is_shown_as_incomplete(tmp_
         await trim(site)
         await mkdir(await site.peer(), "last")
         url = f"keel://{site.listen}/vol"
-        await asyncio.to_thread(command.watch, url, history=True, admin_at=site.admin)
-        shown = capsys.readouterr()
-        assert "vol:/last" in shown.out
-        assert "is incomplete" in shown.err
-        with pytest.raises(WatchRefused, match="lacks the changes"):
-            await asyncio.to_thread(command.watch, url, after=BEGINNING, history=True, admin_at=site.admin)
+        for after in ("", BEGINNING):
+            with pytest.raises(ClientError, match="is incomplete") as raised:
+                await asyncio.to_thread(command.watch, url, after=after, history=True, admin_at=site.admin)
+            assert raised.value.exit_code == ExitCode.PARTIAL
+            assert "vol:/last" in capsys.readouterr().out
+
+
+async def test_a_history_with_a_stale_end_is_shown_as_incomplete(tmp_path, capsys):
+    async with sites(tmp_path, "west") as (east, west):
+        cursor = (await read(east)).cursor
+        peer = await east.peer()
+        await mkdir(peer, "shown")
+        await equal(east, west)
+        async with west.server.leader_state.follower.proposing:
+            await mkdir(peer, "missing")
+            with pytest.raises(ClientError, match="may lack the newest") as raised:
+                await asyncio.to_thread(
+                    command.watch, f"keel://{west.listen}/vol", after=cursor, history=True, admin_at=west.admin
+                )
+        assert raised.value.exit_code == ExitCode.PARTIAL
+        assert "vol:/shown" in capsys.readouterr().out
 
 
 # --- limits ---
