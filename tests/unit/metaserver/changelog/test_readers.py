@@ -34,7 +34,7 @@ from keelfs.rpc.changes import BEGINNING, Changes, Refusal, WatchRefused
 from tests.kit.servers.granted import secured
 from tests.kit.servers.mirrored import EAST, WEST, create_mirror_data, equal, hand_over, promote, report_copied, sites
 from tests.kit.servers.stream_peer import ino_of, serving
-from tests.kit.waiting import until
+from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.feed_reader import DEADLINE_S, feed
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.full]
@@ -373,6 +373,7 @@ async def is_up_to_date(site):
 async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up(tmp_path, monkeypatch, state_format):
     """Regression: each old batch looked like news from the source. In format 9, all counts are 0."""
     monkeypatch.setattr(formats, "NEWEST", state_format)
+    monkeypatch.setattr(freshness, "HEARTBEAT_S", 1.0)
     async with sites(tmp_path, "west") as (east, west):
         peer = await east.peer()
         await equal(east, west)
@@ -381,6 +382,7 @@ async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up
 
         async def apply_in_turn(batch):
             await turns.acquire()
+            await let_pass_async(0.2, "a slow disk")
             await apply_batch(batch)
 
         monkeypatch.setattr(following, "_apply_batch", apply_in_turn)
@@ -392,6 +394,7 @@ async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up
                     pass
         asking = asyncio.create_task(is_up_to_date(west))
         await until(lambda: west.server._feed._freshness.with_owner._round is not None)
+        turns.release()
         turns.release()
         assert not await asking
         async with live(west) as stream:
