@@ -16,6 +16,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -26,6 +27,30 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _SourceAnswer:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SourceAnswerEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SourceAnswer.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SOURCE_ANSWER_NONE: _SourceAnswer.ValueType  # 0
+    """The source was not asked, is unreachable, or has no leader."""
+    SOURCE_ANSWER_RUNNING: _SourceAnswer.ValueType  # 1
+    """The source answers."""
+    SOURCE_ANSWER_FENCED: _SourceAnswer.ValueType  # 2
+    """The source answers, and has already stopped accepting writes for a successor."""
+
+class SourceAnswer(_SourceAnswer, metaclass=_SourceAnswerEnumTypeWrapper):
+    """What a mirror has found when it called its source."""
+
+SOURCE_ANSWER_NONE: SourceAnswer.ValueType  # 0
+"""The source was not asked, is unreachable, or has no leader."""
+SOURCE_ANSWER_RUNNING: SourceAnswer.ValueType  # 1
+"""The source answers."""
+SOURCE_ANSWER_FENCED: SourceAnswer.ValueType  # 2
+"""The source answers, and has already stopped accepting writes for a successor."""
+Global___SourceAnswer: _TypeAlias = SourceAnswer  # noqa: Y015
 
 @_typing.final
 class WatchRequest(_message.Message):
@@ -877,12 +902,17 @@ class MirrorStatusRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    ASK_SOURCE_FIELD_NUMBER: _builtins.int
+    ask_source: _builtins.bool
+    """Call the source now, and set `source_answer` in the reply. This can take several seconds."""
     def __init__(
         self,
+        *,
+        ask_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ask_source", b"ask_source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -924,6 +954,7 @@ class MirrorStatusReply(_message.Message):
     HANDING_OVER_FIELD_NUMBER: _builtins.int
     FORMER_STORE_FIELD_NUMBER: _builtins.int
     UNFINISHED_FIELD_NUMBER: _builtins.int
+    SOURCE_ANSWER_FIELD_NUMBER: _builtins.int
     is_mirror: _builtins.bool
     """Whether this cluster is a mirror."""
     source: _builtins.str
@@ -980,6 +1011,8 @@ class MirrorStatusReply(_message.Message):
     """After a switchover to this cluster, the store that the former owner has kept."""
     unfinished: _builtins.str
     """What a switchover still lacks, and what to do about it. Empty if nothing."""
+    source_answer: Global___SourceAnswer.ValueType
+    """Only set if the request has `ask_source`."""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each VOLUME or VOLUME/PATH whose data is copied. Empty means all."""
@@ -1021,10 +1054,11 @@ class MirrorStatusReply(_message.Message):
         handing_over: _builtins.bool = ...,
         former_store: _builtins.str = ...,
         unfinished: _builtins.str = ...,
+        source_answer: Global___SourceAnswer.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_answer", b"source_answer", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -539,6 +539,11 @@ class AdminClient(FileCalls, AccessCalls):
                     stream.cancel()
         raise search.best_error()
 
+    def ask_source(self) -> int:
+        """Let this mirror call its source, and return the SourceAnswer."""
+        request = changelog_pb2.MirrorStatusRequest(ask_source=True)
+        return int(self._call("Mirror.Status", request, timeout_s=_LONG_TIMEOUT_S, reads=True).source_answer)
+
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]
 

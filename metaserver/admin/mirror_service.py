@@ -43,6 +43,8 @@ CATCH_UP_S: Final = 20.0
 _FENCE_S: Final = 5.0
 _POLL_S: Final = 0.05
 _LAG_WAIT_S: Final = 3.0
+#: A source whose nodes answer counts as lost if it has no leader for this long.
+_ELECTION_S: Final = 5.0
 #: Ends all streams after the store has changed, because mounts learn the location of the data only when they attach.
 MOVED: Final = Ending(End.UNAVAILABLE, "store-moved", "the mirror's store was changed; resume the session")
 
@@ -62,7 +64,25 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         reply = leader_state.status(mirror_info)
         reply.epoch, reply.site = succession.epoch(self._txn), mirror_info.site or self._resources.cluster_id()
         reply.only.extend(await leader_state.copying.names(mirror_info))
+        if request.ask_source:
+            reply.source_answer = await self._ask_source(mirror_info)
         return reply
+
+    async def _ask_source(self, mirror_info: mirror.Mirror) -> changelog_pb2.SourceAnswer:
+        """Find out whether the source answers. The follower's trouble does not tell, because it may have a local cause."""
+        until_s = self._resources.clock() + _ELECTION_S
+        async with aclosing(OtherCluster(mirror_info.source, self._resources.config.tls)) as source:
+            while True:
+                try:
+                    status = await source.call("Status", changelog_pb2.MirrorStatusRequest())
+                except CallFailed as error:
+                    if error.reason not in ("", "not-leader", "starting"):
+                        return changelog_pb2.SOURCE_ANSWER_RUNNING
+                    if not error.reason or self._resources.clock() > until_s:
+                        return changelog_pb2.SOURCE_ANSWER_NONE
+                    await asyncio.sleep(_POLL_S)
+                else:
+                    return changelog_pb2.SOURCE_ANSWER_FENCED if status.replaced_by else changelog_pb2.SOURCE_ANSWER_RUNNING
 
     def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
         """Return the status of a cluster that is not a mirror, including its predecessor and its successor as the owner."""

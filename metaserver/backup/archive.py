@@ -33,13 +33,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime
-from itertools import dropwhile, islice, takewhile
+from itertools import islice, takewhile
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.errors import ClientError
+from keelfs.metaserver.backup import store_calls
 from keelfs.objects import cipher
 from keelfs.objects.compression import Compression, compress, decompress
 from keelfs.objects.key_source import key_id
@@ -70,7 +71,8 @@ _PART_RETRIES_S: Final = (1, 5, 15, 30)
 
 _CLUSTER: Final = re.compile(rf"{FOLDER}/clusters/([0-9a-f]{{16}})")
 _TIMELINE: Final = r"\d{6}-[0-9a-f]{8}"
-_ANY: Final = re.compile(rf"{FOLDER}/([0-9a-f]{{16}})/.+")
+#: Segments and writers do not prove that an archive exists, because an abandoned upload may arrive after its deletion.
+_ANY: Final = re.compile(rf"{FOLDER}/([0-9a-f]{{16}})/(?!log/|writers/).+")
 _BEGUN: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})", re.ASCII)
 _BASE: Final = re.compile(rf"(\d{{1,2}})/({_TIMELINE})/(\d{{20}})_(\d{{20}}-[0-9a-f]{{8}})", re.ASCII)
 _SEGMENT: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})/(\d{{20}})_(\d{{20}})", re.ASCII)
@@ -437,6 +439,7 @@ class Archive:
             for fields in json.loads(self._get(f"{self._root}damaged/{group}", changelog_pb2.ArchiveNote).text):
                 if (info := ObjectInfo(*fields)) in self.store.list(info.key):
                     self.damaged.add(info)
+                store_calls.note_answer()
 
     def _matching(
         self, folder: str, start: str, pattern: re.Pattern[str], after: str = ""
@@ -445,10 +448,11 @@ class Archive:
         if after and isinstance(self.store, Seekable):
             listing = self.store.list_after(top + start, top + after)
         else:
-            listing = dropwhile(lambda info: info.key <= top + after, self.store.list(top + start))
+            listing = self.store.list(top + start)
         for info in listing:
+            store_calls.note_answer()
             name = info.key.removeprefix(self._root).rpartition(".")[0]
-            if (match := pattern.fullmatch(name, len(folder))) and info.key == self._signed(name):
+            if info.key > top + after and (match := pattern.fullmatch(name, len(folder))) and info.key == self._signed(name):
                 yield match, info
 
     def _signed(self, name: str) -> str:
@@ -475,7 +479,8 @@ class Archive:
     def _put(self, name: str, message: Message) -> int:
         plain, data_key = message.SerializeToString(), cipher.new_key()
         body = cipher.Cipher(data_key, name.encode()).encrypt(0, len(plain).to_bytes(8) + compress(Compression.ZSTD, plain))
-        self.store.put(name, [_MAGIC + bytes.fromhex(key_id(self._secret)) + cipher.wrap(self._secret, data_key), body])
+        with store_calls.transfer(len(body)):
+            self.store.put(name, [_MAGIC + bytes.fromhex(key_id(self._secret)) + cipher.wrap(self._secret, data_key), body])
         return _BODY_AT + len(body)
 
     def _get(self, name: str, kind: type[_M]) -> _M:
@@ -483,6 +488,7 @@ class Archive:
             sealed = memoryview(self.store.get(name, 0, 2 * _MESSAGE_BYTES_MAX))
         except ObjectMissing as error:
             raise ArchiveDamaged(f"{name} is missing in {self.store.url}") from error
+        store_calls.note_answer()
         is_whole = len(sealed) > _BODY_AT and bytes(sealed[: len(_MAGIC)]) == _MAGIC
         data_key = cipher.unwrap(self._secret, bytes(sealed[_KEY_AT:_BODY_AT])) if is_whole else None
         body = data_key and cipher.Cipher(data_key, name.encode()).decrypt(0, sealed[_BODY_AT:])

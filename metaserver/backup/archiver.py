@@ -46,6 +46,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.backup import retention, timeline_end
 from keelfs.metaserver.backup.archive import OBJECT_BYTES, Archive, ArchiveDamaged, Base, Earlier, is_timeline_of
+from keelfs.metaserver.backup.store_calls import StoreCalls
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
@@ -67,12 +68,8 @@ _log = get_logger(__name__)
 INTERVAL_S: Final = 3.0
 #: The leader checks this often that the archive is still its own.
 CHECK_S: Final = 60.0
-#: A call is sent again after each of these waits, because its connection may have gone silent.
-RESEND_S: Final = (2.0, 4.0)
 #: A call without an answer for this long is reported.
 UNANSWERED_S: Final = 10.0
-#: An upload gets one more second for this many bytes.
-_BYTES_PER_S: Final = 1 << 20
 #: The exceptions that a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
@@ -158,9 +155,9 @@ class Archiver:
         self._inherited = backups.noted_lag(self._txn, resources.cluster_id())  # until this leader has examined the store
         if self._inherited is not None:
             self._backlog.oldest = ChangeTime(resources.time.steady_ns(), self._inherited.since_ns)
-        self._call_began_s: float | None = (
-            None  # of the store call that the log's upload waits for, plus the time for its bytes
-        )
+        # The previous leader would have noted an older change, but perhaps not one of its last seconds. 0 once that is settled.
+        self._unnoted_ns = machine.last_time(self._txn) - int(2 * NOTE_LAG_S * 1e9) if self._inherited is None else 0
+        self._calls = StoreCalls()  # those that the log's upload waits for
         self._flush_index = -1  # `flush` waits for this record, so it is uploaded without the usual pause
         self._failures = 0
         self._has_ended = False
@@ -181,8 +178,7 @@ class Archiver:
 
     @property
     def error(self) -> str:
-        waited_s = 0.0 if self._call_began_s is None else self._clock() - self._call_began_s
-        if waited_s > UNANSWERED_S and not self._log_error:
+        if (waited_s := self._calls.late_s) > UNANSWERED_S and not self._log_error:
             return f"their store has not answered for {waited_s:.0f} s"
         return self._log_error or self._base_error
 
@@ -335,43 +331,32 @@ class Archiver:
 
     async def note_lags(self, writes: Writes) -> None:
         """Keep the note on stalled backups in the state up to date, until cancelled."""
-        resources, changelog = self._resources, self._resources.changelog
-        if self._inherited is None and changelog is not None and self.is_on:
-            # The previous leader would have noted an older change, but perhaps not one of its last seconds.
-            recent_ns = resources.time.steady_ns() - int(2 * NOTE_LAG_S * 1e9)
-            await self._backlog.assume_since(recent_ns)
+        resources = self._resources
+        if self._unnoted_ns and self.is_on:
+            await self._backlog.assume_since(resources.time.steady_ns() - int(2 * NOTE_LAG_S * 1e9))
         while True:
+            # Look back further only if the store fails, or every election after an idle time would raise an alarm.
+            if self._unnoted_ns and self.error:
+                await self._backlog.assume_since(self._unnoted_ns)
+                self._unnoted_ns = 0
             lag_ms = self.lag_ms if self.is_on else 0
             is_stalled, noted = lag_ms > NOTE_LAG_S * 1000, backups.noted_lag(self._txn, resources.cluster_id())
             since_ns = resources.time.clock_ns() - lag_ms * 1_000_000 if is_stalled else 0
             note = ops.NoteLag(resources.cluster_id(), since_ns, is_stalled and (self.timeline is not None or self.had_state))
             last = noted or ops.NoteLag(note.cluster, 0)
             is_outdated = abs(note.since_ns - last.since_ns) > NOTE_LAG_S * 1e9 or note.has_state != last.has_state
-            if is_outdated and self.owns_data() and formats.of_state(self._txn) >= formats.LAG_NOTES:
+            # The note of another cluster would mislead that one if it became the owner again.
+            is_foreign = noted is None and self._txn.get(keys.BACKUP_LAG) is not None
+            if (is_outdated or is_foreign) and self.owns_data() and formats.of_state(self._txn) >= formats.LAG_NOTES:
                 with contextlib.suppress(ReplicationError):
                     await writes.call(note)
             await asyncio.sleep(NOTE_LAG_S / 5)
 
     # --- the log ---
 
-    async def _ask(self, call: Callable[[*_Ts], _T], *arguments: *_Ts, size: int = 0) -> _T:
+    async def _ask(self, call: Callable[[*_Ts], _T], *arguments: *_Ts) -> _T:
         """Run a store call that may be repeated, and return its first outcome. Raises one of FAILURES."""
-        upload_s = size / _BYTES_PER_S
-        self._call_began_s = self._clock() + upload_s
-        attempts: list[asyncio.Future[_T]] = []
-        try:
-            for wait_s in (*RESEND_S, None):
-                attempts.append(in_daemon_thread(partial(_guarded, partial(call, *arguments))))
-                timeout_s = None if wait_s is None else wait_s + upload_s
-                done, _ = await asyncio.wait(attempts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                if done:
-                    break
-            return done.pop().result()
-        finally:
-            self._call_began_s = None
-            for attempt in attempts:
-                if not attempt.cancel() and not attempt.cancelled():
-                    attempt.exception()  # mark it as retrieved
+        return await self._calls.make(partial(_guarded, partial(call, *arguments)))
 
     async def run(self) -> None:
         """Archive the changelog until cancelled."""
@@ -455,7 +440,7 @@ class Archiver:
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
             segment.admins = self._resources.admins()
-            stored_bytes = await self._ask(timeline.archive.add_segment, timeline.base, timeline.end.index, segment, size=size)
+            stored_bytes = await self._ask(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored_bytes, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
             if self.timeline is timeline and end.index < target_index:
@@ -596,6 +581,7 @@ class Archiver:
 
     def _leave(self) -> None:
         self.timeline, self._archived_index, self._archived_ns, self._inherited = None, -1, -1, None
+        self._unnoted_ns = 0
 
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
         """Handle a full archive store: let the waiting deletions proceed in all stores that are full, and set `stalled`."""

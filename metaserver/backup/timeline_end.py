@@ -10,7 +10,7 @@ import contextlib
 import enum
 from typing import NamedTuple
 
-from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup import retention, store_calls
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, chain
 from keelfs.metaserver.changelog.block import Damaged, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
@@ -96,7 +96,8 @@ def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> TimelineEnd:
     size = sum([max(segment.stored.size, retention.SEGMENT_BYTES_MIN) for segment in segments])
     for segment in reversed(segments):
         with contextlib.suppress(ArchiveDamaged):
-            [last] = archive.read_segments([segment])
+            with store_calls.transfer(segment.stored.size):
+                [last] = archive.read_segments([segment])
             is_last = is_newest and segment.last == max([other.last for other in in_timeline])
             point = Point(segment.last, last.digest)
             return TimelineEnd(base, description, point, last.next_slice, segment.stored.modified_s, size, is_last)

@@ -85,6 +85,7 @@ class MirrorState(ElectedState):
         self._tasks.start("copying", self.copying.run)
         self._tasks.start("forwarded sessions", self._forwarded.run)
         self._tasks.start("reports to the source", self.reports.run)
+        self._tasks.start("reports through another mirror", self.reports.run_detour)
         self._tasks.start("verdict for the source", self.reports.judge)
         self._tasks.start("lag", self.lag.run)
         super().begin()

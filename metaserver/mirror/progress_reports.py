@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import aclosing
 from functools import partial
 from typing import Final
 
@@ -41,7 +42,7 @@ _UNJUDGED: Final = ("unknown", "it has not checked its nodes yet")
 
 
 class Reports:
-    """Sends the reports. `run` lasts until cancelled."""
+    """Sends the reports. `run`, `run_detour` and `judge` last until cancelled."""
 
     def __init__(
         self, resources: ServerResources, position: mirror.Mirror, follower: Follower, copying: Copying, lag: OwnLag
@@ -60,14 +61,24 @@ class Reports:
         self._last_failure = ""  # why the last report failed on every route
 
     async def run(self) -> None:
-        try:
+        async with aclosing(self._source):
             while True:
-                await self._report()
+                if (request := self._next_report()) is not None:
+                    self.trouble = await self._send(self._source, request)
+                    if not self.trouble or self._intermediate is None:
+                        self._log_outcome(self.trouble)
                 await asyncio.sleep(REPORT_S)
-        finally:
-            await self._source.aclose()
-            if self._intermediate is not None:
-                await self._intermediate.aclose()
+
+    async def run_detour(self) -> None:
+        """Report through the intermediate mirror while direct reports fail. It has its own task, because they may hang."""
+        if self._intermediate is None:
+            return
+        async with aclosing(self._intermediate):
+            while True:
+                if self.trouble and (request := self._next_report()) is not None:
+                    request.source_cluster = self._cluster
+                    self._log_outcome(await self._send(self._intermediate, request))
+                await asyncio.sleep(REPORT_S)
 
     async def judge(self) -> None:
         """Keep the verdict for the reports up to date. It has its own task, because an unreachable node delays it."""
@@ -92,12 +103,12 @@ class Reports:
             raise AdminError(errno.EAGAIN, "source-away", f"the source refused the report: {error}") from error
         return reply
 
-    async def _report(self) -> None:
+    def _next_report(self) -> changelog_pb2.ReportRequest | None:
         txn = self._resources.store
         index, now_ns = mirror.complete_up_to(txn)
         position = mirror.find(txn)
         if not index or position is None or self._follower.has_other_history:
-            return
+            return None
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),
             admins=self._resources.admins(),
@@ -111,10 +122,9 @@ class Reports:
             **mirror.holdings(position)._asdict(),
         )
         self.uses.fill(request)
-        self.trouble = failure = await self._send(self._source, request)
-        if failure and self._intermediate is not None:
-            request.source_cluster = self._cluster
-            failure = await self._send(self._intermediate, request)
+        return request
+
+    def _log_outcome(self, failure: str) -> None:
         if failure and failure != self._last_failure:
             _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)
         self._last_failure = failure

@@ -62,7 +62,7 @@ class Backlog:
         self._changelog = changelog
         self._time = time
         self._elected_at = elected_at
-        self._copied = -1
+        self._copied = self._reported = -1  # the index to which `oldest` refers, and that of the latest call
         self.oldest = oldest
 
     @property
@@ -80,12 +80,12 @@ class Backlog:
 
         If the changelog cannot tell when the next change was made, the earliest possible time counts.
         """
+        self._reported = index
         if index == self._copied:
             return
-        self._copied = index
         oldest = await self._first_change(index, index_ns)
-        if index == self._copied:  # a later call may have finished first
-            self.oldest = oldest
+        if index == self._reported:  # a later call may have finished first
+            self._copied, self.oldest = index, oldest
 
     async def assume_since(self, since_ns: int) -> None:
         """Count the changes since a steady time as missing, unless it is known by then what the copy has."""

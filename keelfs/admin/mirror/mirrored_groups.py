@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import groups
@@ -156,13 +157,10 @@ def promote(client: AdminClient, statuses: GroupStatuses, *, force: bool) -> cha
     return replies[0]
 
 
-def promote_despite_faults(client: AdminClient, statuses: GroupStatuses) -> changelog_pb2.PromoteReply:
-    """Force a promotion, but first try without loss, because --force may only be meant for the verdict. Raises ClientError."""
-    try:
-        return promote(client, statuses, force=False)
-    except ClientError as error:
-        say(f"the source cannot hand over everything, so the promotion is forced: {error}")
-    return promote(client, group_statuses(client), force=True)
+def source_answers(client: AdminClient, numbers: Iterable[int]) -> list[int]:
+    """Return the SourceAnswer of each of these groups that reaches its source now. Raises ClientError."""
+    with ThreadPoolExecutor(thread_name_prefix="source") as pool:
+        return list(filter(None, pool.map(lambda own: own.ask_source(), [client.of_group(number) for number in numbers])))
 
 
 def _lacks_data(status: changelog_pb2.MirrorStatusReply) -> bool:

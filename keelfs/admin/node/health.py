@@ -217,15 +217,13 @@ def _quorum_findings(view: ClusterView) -> Iterator[Problem]:
     silent = [node.name for node in view.voters if not node.answers]
     voters = len(view.voters)
     needed = f"and {view.quorum} are needed"
-    advice = (
-        _start_advice(" and ".join(silent))
-        if silent
-        else "wait a few seconds for an election, then check the network between the nodes"
-    )
+    refusals = {node.name: text for node in view.voters if (text := _refusal_of(node, view))}
+    remedies = [f"{min(refusals.values())}; {_REFUSAL_ADVICE}"] if refusals else []
+    if stopped := [name for name in silent if name not in refusals]:
+        remedies.append(_start_advice(" and ".join(stopped)))
+    advice = ". Also ".join(remedies) or "wait a few seconds for an election, then check the network between the nodes"
     if view.moved:
         advice = _reconnect_advice(view)
-    elif refusal := next(filter(None, [_refusal_of(node, view) for node in view.voters]), ""):
-        advice = f"{refusal}; {_REFUSAL_ADVICE}"
     hanging = [node.name for node in view.voters if node.reachable and _disk_hangs(node, view)]
     if not view.leader and (leader := _unseen_leader(view)):
         text = f"the leader {leader} does not answer here, but other nodes hear from it"
@@ -289,8 +287,10 @@ def _refusal_of(node: NodeView, view: ClusterView) -> str:
     own = view.status_of(node.name).evidence.refusals
     if view.leader:
         return own.get(view.leader, "") or view.status_of(view.leader).evidence.refusals.get(node.name, "")
-    of_others = [status.evidence.refusals.get(node.name, "") for status in view.statuses.values()]
-    return min(filter(None, [*own.values(), *of_others]), default="")
+    # Only the voters can keep a node out. Both sides have the same sentence, which begins with the one that refuses.
+    voters = [voter.name for voter in view.voters]
+    texts = [text for name in voters for text in (own.get(name), view.status_of(name).evidence.refusals.get(node.name))]
+    return min([text for text in texts if text and not text.startswith(f"{node.name} refuses ")], default="")
 
 
 def _outsider_finding(address: str, status: admin_pb2.StatusReply) -> Problem:

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 WAIT_S: Final = 10.0
 _POLL_S: Final = 0.5
 
-_OF_NODES: Final = (*NODE_NOTES, ProblemKind.CLOCK_WRONG, ProblemKind.CERTIFICATE_EXPIRING)
+#: A node that only this machine does not reach has no fault.
+_OF_NODES: Final = {*NODE_NOTES, ProblemKind.CLOCK_WRONG, ProblemKind.CERTIFICATE_EXPIRING} - {ProblemKind.NODE_UNSEEN}
 _ABSENT: Final = (ProblemKind.NODE_SILENT, ProblemKind.NODE_DISCONNECTED, ProblemKind.NODE_REFUSED)
 _CANNOT_WRITE: Final = (ProblemKind.DISK_FULL, ProblemKind.DISK_FAILING)
-_OF_STORES: Final = (ProblemKind.STORE_FAILING, ProblemKind.STORE_UNSEEN)
 #: Waiting for these is of no use. Most others also show for a moment after an election or a restart.
 _LASTING: Final = (
     *(*_CANNOT_WRITE, ProblemKind.CLOCK_WRONG, ProblemKind.CERTIFICATE_EXPIRING, ProblemKind.NODE_REFUSED),
@@ -55,33 +55,26 @@ def view_of(client: AdminClient) -> ClusterView:
     return cluster_view.query_all_groups(client.addresses, connect)
 
 
-def consult(client: AdminClient, rule: Rule, wait_s: float = WAIT_S) -> tuple[ClusterView, list[Problem]]:
-    """Return the cluster's view and the rule's objections, once those that pass by themselves have had `wait_s` to do so."""
+def require(client: AdminClient, rule: Rule, wait_s: float = WAIT_S, *, force_also: str = "") -> ClusterView:
+    """Return the cluster's view. Raises ClientError if the rule has objections that do not pass within `wait_s`.
+
+    `force_also` says what else the command's --force does.
+    """
     deadline_s, is_announced = time.monotonic() + wait_s, False
-    while True:
-        objections = rule(view := view_of(client))
-        if not objections or time.monotonic() >= deadline_s or any(problem.kind in _LASTING for problem in objections):
-            return view, objections
+    while objections := rule(view := view_of(client)):
+        if time.monotonic() >= deadline_s or any(problem.kind in _LASTING for problem in objections):
+            raise _refusal(objections, force_also)
         if not is_announced:
             say(f"waiting: {objections[0].text}")
             is_announced = True
         time.sleep(_POLL_S)
-
-
-def require(client: AdminClient, rule: Rule, wait_s: float = WAIT_S) -> ClusterView:
-    """Return the cluster's view. Raises ClientError if the rule has objections."""
-    view, objections = consult(client, rule, wait_s)
-    if objections:
-        raise refusal(objections)
     return view
 
 
-def refusal(objections: Iterable[Problem]) -> ClientError:
-    problems = list(objections)
+def _refusal(problems: list[Problem], force_also: str) -> ClientError:
     lines = [f"{problem.level}: {problem}" for problem in problems]
-    text = "\n".join(
-        ["nothing was changed, because the cluster's health speaks against it:", *lines, "Fix that, or use --force"]
-    )
+    advice = f"Fix that, or use --force, which also {force_also}" if force_also else "Fix that, or use --force"
+    text = "\n".join(["nothing was changed, because the cluster's health speaks against it:", *lines, advice])
     return ClientError(text, exit_code=ExitCode.UNAVAILABLE if any(map(is_outage, problems)) else ExitCode.FAILURE)
 
 
@@ -91,9 +84,9 @@ def refusal(objections: Iterable[Problem]) -> ClientError:
 def to_new_owner(mirror: ClusterView) -> list[Problem]:
     """Judge a mirror before a switchover or a planned promotion. The source's findings never count.
 
-    The servers check themselves whether it has all metadata and data. Its leader probes the source's stores, not its own.
+    The servers check themselves whether it has all metadata and data.
     """
-    omitted = (*MIRROR_KINDS, *INHERITED, *_OF_STORES, ProblemKind.UNCONFIRMED, ProblemKind.SWITCHOVER_UNFINISHED)
+    omitted = (*MIRROR_KINDS, *INHERITED, ProblemKind.NODE_UNSEEN, ProblemKind.UNCONFIRMED, ProblemKind.SWITCHOVER_UNFINISHED)
     return [problem for problem in judge(mirror).problems if problem.kind not in omitted]
 
 
@@ -106,11 +99,16 @@ def to_leader(view: ClusterView, group: int, name: str) -> list[Problem]:
 
 
 def choose_leader(view: ClusterView, group: int) -> str:
-    """Return the most up-to-date voter against which nothing speaks, or "" if the leader may choose among all."""
-    if (own := _group(view, group)) is None or not any((successors := _successors(own)).values()):
+    """Return the most up-to-date of the healthiest voters, or "" if the leader may choose among all."""
+    if (own := _group(view, group)) is None:
         return ""
-    fit = [node for node in own.voters if successors.get(node.name) == []]
-    return min(fit, key=lambda node: node.lag or 0).name if fit else ""
+    against = _successors(own)
+    ranks = [
+        (len(against[node.name]), len(list(_faults(own, [node.name]))), not node.answers, node.lag or 0, node.name)
+        for node in own.voters
+        if node.name in against
+    ]
+    return min(ranks)[-1] if any(has_faults or is_unseen for _, has_faults, is_unseen, *_ in ranks) else ""
 
 
 def to_voter(view: ClusterView, name: str) -> list[Problem]:
@@ -131,9 +129,15 @@ def to_removal(view: ClusterView, name: str) -> list[Problem]:
         rest = [node for node in own.voters if node.name != name]
         # Without a majority the leader refuses, and its warning against --force must not be hidden.
         has_majority = 2 * sum(node.reachable for node in rest) > len(rest)
-        if has_majority and len(rest) < len(own.voters) and kinds.isdisjoint(out_of_order):
-            others = _faults(own, [node.name for node in rest])
-            objections += [problem for problem in others if problem.kind not in kinds and problem.level is not Level.UNKNOWN]
+        if not has_majority or len(rest) == len(own.voters):
+            continue
+        others = list(_faults(own, [node.name for node in rest]))
+        failing = [problem for problem in others if problem.kind is ProblemKind.DISK_FAILING]
+        working = {node.name for node in rest if node.reachable} - {problem.subject for problem in failing}
+        if 2 * len(working) <= len(rest):
+            objections += failing
+        if kinds.isdisjoint(out_of_order):
+            objections += [problem for problem in others if problem.kind not in kinds]
     return list(dict.fromkeys(objections))
 
 
@@ -152,7 +156,9 @@ def to_finalizing(view: ClusterView) -> list[Problem]:
     """Judge the end of an upgrade. Any fault may be the new release's, and going back would no longer be possible."""
     if all(node.format == node.format_newest for own in view.groups for node in own.nodes):
         return []
-    omitted = (*_ABSENT, ProblemKind.BACKUP_MISSING, ProblemKind.NODE_WITHOUT_VOTE, ProblemKind.NODE_UNSEEN)
+    omitted = [*_ABSENT, ProblemKind.NODE_WITHOUT_VOTE, ProblemKind.NODE_UNSEEN]
+    if not _has_backups(view):
+        omitted.append(ProblemKind.BACKUP_MISSING)
     return [problem for problem in judge(view).problems if problem.kind not in omitted]
 
 
@@ -166,9 +172,11 @@ def to_volume_move(view: ClusterView, origin: int, target: int) -> list[Problem]
     left = _group(view, origin)
     shared = {(problem.kind, problem.subject) for problem in judge(left).problems} if left is not None else set()
     needed = (*_CANNOT_WRITE, ProblemKind.BACKUP_FAILING, ProblemKind.SITE_AT_RISK)
-    unrelated = [*INHERITED, *_OF_STORES, ProblemKind.NODE_UNSEEN, ProblemKind.NODE_WITHOUT_VOTE, ProblemKind.UNCONFIRMED]
-    if own.backups is None or not own.backups.status.store:  # then no group has backups
+    unrelated = [*INHERITED, ProblemKind.NODE_UNSEEN, ProblemKind.NODE_WITHOUT_VOTE, ProblemKind.UNCONFIRMED]
+    if not _has_backups(view):
         unrelated.append(ProblemKind.BACKUP_MISSING)
+    if own.backups is not None and not own.backups.status.rehearsal_error:  # then a rehearsal is at most overdue
+        unrelated.append(ProblemKind.REHEARSAL_FAILED)
     return [
         replace(problem, text=f"Raft group {target}: {problem.text}")
         for problem in judge(own).problems
@@ -187,6 +195,11 @@ def to_store_move(view: ClusterView, group: int, volume: str) -> list[Problem]:
 
 def _group(view: ClusterView, number: int) -> ClusterView | None:
     return next((own for own in view.groups if (own.group or 1) == (number or 1)), None)
+
+
+def _has_backups(view: ClusterView) -> bool:
+    """Whether a store is set up for the backups. All Raft groups share it."""
+    return any(own.backups is not None and own.backups.status.store for own in view.groups)
 
 
 def _faults(view: ClusterView, names: Collection[str]) -> Iterator[Problem]:

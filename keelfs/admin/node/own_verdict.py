@@ -9,15 +9,15 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
+from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS, STARTING
 from keelfs.rpc.admin_client import AdminClient
 
 if TYPE_CHECKING:
     from keelfs.admin.node.cluster_view import ClusterView
     from keelfs.metaserver.config import ServerConfig
 
-#: A mirror has these problems only because its state is that of its source.
-INHERITED: Final = (ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_LOST)
+#: A mirror has these problems only because its state is that of its source, and so names the source's stores.
+INHERITED: Final = (ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_LOST, ProblemKind.STORE_FAILING, ProblemKind.STORE_UNSEEN)
 
 
 def view_from_node(config: ServerConfig, own_address: str, *, all_groups: bool = False) -> ClusterView:
@@ -36,6 +36,8 @@ def for_source(view: ClusterView) -> tuple[str, str]:
     omitted = [*INHERITED, ProblemKind.SWITCHOVER_UNFINISHED]
     if mirror.lag_ms <= SILENT_MAX_MS or (mirror.trouble and mirror.silent_ms <= SILENT_MAX_MS):
         omitted.append(ProblemKind.MIRROR_BEHIND)  # a short interruption, as after an election at either site
+    if not (mirror.data_index or mirror.lost_blocks) and mirror.data_trouble in ("", STARTING):
+        omitted.append(ProblemKind.MIRROR_LACKS_DATA)  # the first copy may take days, and the source warns of that itself
     problems = [problem for problem in judge(view).problems if problem.kind not in omitted]
     if not problems:
         return Level.OK.value, ""

@@ -108,7 +108,7 @@ def _report_renewed(data: Path, node: NodeSettings, renewed: Any) -> None:
 
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
     """Return a mirror's status as JSON (schema in docs/reference/json.md)."""
-    return fields_of(reply, "only_by_inode")
+    return fields_of(reply, "only_by_inode", "source_answer")
 
 
 def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:
@@ -355,7 +355,7 @@ def promote(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Promote now with the data that the mirror has, even if some is missing or it has faults."
+            "--force", help="Even if the mirror has faults or lacks data. Asks before losing changes of a running source."
         ),
     ] = False,
     admin_at: AdminOption = "",
@@ -364,6 +364,7 @@ def promote(
     """Promote a mirror to replace its source. A running source stops accepting writes first, so that nothing is lost."""
     from keelfs.admin.mirror import mirrored_groups
     from keelfs.admin.node import objections, revoking
+    from keelfs.protos.changelog_pb2 import SOURCE_ANSWER_FENCED
 
     with cluster_client(server, admin_at) as client:
         if not force:
@@ -374,22 +375,25 @@ def promote(
             replies.values(),
             key=lambda candidate: (candidate.is_mirror, bool(candidate.trouble), candidate.source_index - candidate.index),
         )
-        # Without its source, a mirror with faults is better than none.
-        is_planned = all(candidate.is_mirror and not candidate.trouble for candidate in replies.values())
-        against = (
-            objections.consult(client, objections.to_new_owner, 0 if force else objections.WAIT_S)[1] if is_planned else []
-        )
-        if against and not force:
-            raise objections.refusal(against)
+        mirrors = [group for group, status in replies.items() if status.is_mirror]
+        sources = mirrored_groups.source_answers(client, mirrors)
+        # A mirror with faults is better than a lost source. And once a promotion has begun, only finishing it helps.
+        has_begun = len(mirrors) < len(replies) or SOURCE_ANSWER_FENCED in sources
+        if sources and not has_begun and not force:
+            objections.require(client, objections.to_new_owner)
         if reply.is_mirror and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
         if (reply.is_mirror or (reply.replaced_by and force)) and not yes:
             _report_pending(replies.values())
-            confirm(_question(reply, force=force))
-        if against:
-            promotion = mirrored_groups.promote_despite_faults(client, statuses)
-        else:
-            promotion = mirrored_groups.promote(client, statuses, force=force)
+            confirm(_question(reply, may_lose=len(sources) < len(mirrors) and (force or bool(reply.trouble))))
+        try:
+            # The user may mean --force only for the verdict, so a source that answers always gets to hand over.
+            promotion = mirrored_groups.promote(client, statuses, force=force and not sources)
+        except ClientError as error:
+            if not (force and sources):
+                raise
+            _confirm_loss(error, reply, yes=yes)
+            promotion = mirrored_groups.promote(client, mirrored_groups.group_statuses(client), force=True)
         for group in replies:
             _take_ownership(client.of_group(group), force=force)
         _move_backups(client)
@@ -407,6 +411,15 @@ def promote(
         else f"all changes up to index {promotion.index} of its source"
     )
     say(f"the cluster owns its data now (epoch {promotion.epoch}), with {contents}")
+
+
+def _confirm_loss(error: ClientError, reply: changelog_pb2.MirrorStatusReply, *, yes: bool) -> None:
+    """Ask whether to lose changes although the source answers. Raises ClientError if not; --yes is no answer to that."""
+    if yes:
+        advice = "The source answers, so --force loses changes only if you confirm that: omit --yes, or stop the source"
+        raise ClientError(f"{error}\n{advice}", exit_code=error.exit_code) from error
+    say(f"a promotion without loss has failed: {error}")
+    confirm(_question(reply, may_lose=True))
 
 
 def _move_backups(client: AdminClient) -> None:
@@ -442,14 +455,14 @@ def _report_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> Non
         say(f"copying to the mirror's own store: {error}")
 
 
-def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
+def _question(reply: changelog_pb2.MirrorStatusReply, *, may_lose: bool) -> str:
     if not reply.is_mirror:
         return (
             f"The cluster at {reply.replaced_by} was meant to replace this one. If it did, this cluster lacks everything that "
             "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"
         )
     behind = max(reply.source_index - reply.index, 0)
-    if reply.trouble or force:
+    if may_lose:
         amount = f"at least {behind} log entries" if behind else "the mirror cannot tell how many"
         return (
             f"Changes that the source {reply.source} acknowledged and this mirror has not received will be lost: "

@@ -268,7 +268,8 @@ def set_volume(
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
         if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
-            objections.require(client, lambda view: objections.to_store_move(view, current.group, name))
+            also = "changes the store even if files or backups would then lack data, or are archived"
+            objections.require(client, lambda view: objections.to_store_move(view, current.group, name), force_also=also)
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
@@ -370,7 +371,8 @@ def move_volume(
         else:
             status = client.move_status(name)
             if not force and group not in (status.group, relocation.destination(status)):
-                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group))
+                also = "moves the volume even if a mirror then loses it"
+                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group), force_also=also)
             relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
     note = ""
     if is_needless:

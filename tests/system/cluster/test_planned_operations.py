@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.sites import await_copy
+from tests.kit.real.small_disk import small_disk
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -44,9 +47,44 @@ def test_a_sick_mirror_shows_at_its_source_and_takes_over_only_with_force(home: 
             with east.admin() as client:
                 assert not client.mirror_status().replaced_by
             forced = json.loads(keelfs("mirror", command, west.address, "--yes", "--force", "--json").stdout)
-            assert forced.get("complete", True), "going against the verdict must not lose changes"
-            if command == "switchover":  # the way back is the remedy
+            if command == "promote":
+                assert forced["complete"], "going against the verdict must not lose changes"
+            else:  # the way back is the remedy
                 keelfs("mirror", "switchover", east.address, "--yes")
+
+
+def test_a_mirror_whose_log_disk_is_full_does_not_replace_a_running_source(home: Path) -> None:
+    """Regression: it could not follow, which was taken for the loss of its source, and so the verdict was skipped."""
+    with Cluster(home) as east:
+        east.start()
+        west = east.mirror("west", "--store", f"file://{home}/west/objects")
+        created = west.data().rename(home / "created")
+        with small_disk(west.data(), 300) as disk, west:
+            shutil.copytree(created, disk, dirs_exist_ok=True)
+            west.server.start()
+            await_copy(east, west)
+            subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other-program", "bs=1M"], capture_output=True, check=False)
+            with east.admin() as source, west.admin() as mirror:
+                wait_for(lambda: source.set_volume(VOLUME, "{}") and mirror.mirror_status().trouble, "a full log", every_s=0.01)
+                for words in (["promote"], ["switchover", "--wait", "2s"]):
+                    refused = keelfs("mirror", *words, west.address, "--yes", check=False)
+                    assert (refused.returncode, "is full" in refused.stderr) == (1, True), refused.stderr
+                    assert not source.mirror_status().replaced_by
+
+
+def test_force_loses_changes_of_a_running_source_only_after_asking(home: Path) -> None:
+    """Regression: it skipped the handover if the verdict had no objection, and after any failure of the handover."""
+    with Cluster(home) as east:
+        east.start()
+        with east.mirror("west") as west:
+            west.server.start()
+            with west.admin() as mirror:
+                (home / "no-directory").touch()
+                mirror.set_mirror_store(f"file://{home}/no-directory/objects", [])  # so the first copy never ends
+                refused = keelfs("mirror", "promote", west.address, "--yes", "--force", check=False)
+                assert "only if you confirm" in refused.stderr
+                mirror.set_mirror_store("", [])
+            assert json.loads(keelfs("mirror", "promote", west.address, "--yes", "--force", "--json").stdout)["complete"]
 
 
 def test_commands_avoid_a_sick_node_and_status_says_why_a_node_is_refused(home: Path) -> None:
@@ -60,7 +98,8 @@ def test_commands_avoid_a_sick_node_and_status_says_why_a_node_is_refused(home: 
         await_finding(cluster, "cannot be written")
         for words in (("transfer", "--to", sick), ("remove", sound)):
             assert f"the disk of {sick}" in cluster.keelfs("cluster", *words, cluster.address, check=False).stderr
-        assert f"node {sick} leads" not in cluster.keelfs("cluster", "transfer", cluster.address).stderr
+        cluster.keelfs("cluster", "transfer", cluster.address)
+        assert cluster.leader() == sound
         cluster.kill(sick)
         (cluster.data(sick) / "state" / "probe").unlink()
         cluster.start_nodes([sick])

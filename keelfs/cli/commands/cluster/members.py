@@ -60,7 +60,8 @@ def remove(
             raise ClientError(f"there is no node {name!r} in the cluster; its nodes are {names}", exit_code=ExitCode.USAGE)
         if not force:
             groups.require_other_voter(other_groups, name)
-            objections.require(client, lambda view: objections.to_removal(view, name))
+            also = "removes the node even if that leaves a Raft group without a reachable majority"
+            objections.require(client, lambda view: objections.to_removal(view, name), force_also=also)
         has_grant = False  # nodes have grants if the cluster has mirrors
         with suppress(ClientError):
             has_grant = bool(client.grants(NODE + name).grants_json)

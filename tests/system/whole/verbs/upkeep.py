@@ -28,9 +28,7 @@ def compact(step: Step) -> None:
 def move_volume(step: Step) -> None:
     groups, volume = step.model.groups, step.pick(list(VOLUMES))
     groups[volume] = step.pick([group for group in GROUPS if group != groups[volume]])
-    # A jump of the clocks makes a group's rehearsal overdue, which speaks against a move.
-    force = ["--force"] * any(era.wrong_ns for era in step.model.ages.eras)
-    step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], *force, done="already")
+    step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], done="already")
     step.model.ages.record_event("a move to another Raft group", volume)
 
 

@@ -292,7 +292,7 @@ REFUSAL = "n1 refuses n3: its reason"
         {"cut": {"n3"}, "evidence": {"n3": {"refusals": {"n1": REFUSAL}}}},
         {"cut": {"n3"}, "clusters": {"n3": "another"}, "evidence": {"n1": {"refusals": {"n3": REFUSAL}}}},
         {"silent": {"n3"}, "evidence": {"n1": {"refusals": {"n3": REFUSAL}}}},  # its certificate fails here too
-        {"leader": "", "silent": {"n2"}, "evidence": {"n3": {"refusals": {"n1": REFUSAL}}}},
+        {"leader": "", "evidence": {"n3": {"refusals": {"n1": REFUSAL}}}},
     ],
 )
 def test_a_refused_node_is_reported_with_the_reason_instead_of_advice_about_the_network(state: dict[str, Any]) -> None:
@@ -300,6 +300,16 @@ def test_a_refused_node_is_reported_with_the_reason_instead_of_advice_about_the_
     [about_n3] = [problem for problem in health.problems if problem.subject == "n3"]
     assert (about_n3.kind, health.note_on("n3")) == (ProblemKind.NODE_REFUSED, "refused")
     assert all(REFUSAL in str(problem) and "network" not in str(problem) for problem in (health.problems[0], about_n3))
+
+
+@pytest.mark.parametrize("refused", ["n3", "n4"])
+def test_a_refusal_is_blamed_on_the_refused_node_and_does_not_hide_that_voters_are_down(refused: str) -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3", learners=("n4",), leader="")
+    evidence = {"n1": {"refusals": {refused: f"n1 refuses {refused}: its reason"}}}
+    health = verdict(replace(cluster, silent={"n2", "n3"}, evidence=evidence))
+    assert [health.note_on(name) for name in ("n1", refused)] == ["", "refused"]
+    advice = health.problems[0].advice
+    assert ("start n2 with" in advice and "refuses" in advice) if refused == "n3" else advice.startswith("start n2 and n3")
 
 
 @pytest.mark.parametrize(
@@ -328,6 +338,12 @@ def test_the_last_verdict_of_a_mirror_that_has_fallen_silent_no_longer_counts() 
     [
         (mirror(), ("ok", "")),
         (mirror(trouble="n1 restarts", lag_ms=500, silent_ms=500), ("ok", "")),
+        (mirror(data_index=0), ("ok", "")),  # its first copy
+        (mirror(data_index=0, data_trouble="no space"), ("degraded", "this mirror's own store lacks data: no space")),
+        (
+            at_leader(stores=[{"volume": "v", "error": "away", "failing_s": 60, "worked_before": True}]),
+            ("ok", ""),
+        ),
         (mirror(lag_ms=300_000), ("degraded", "this mirror is 5 minutes behind its source")),
         ({"evidence": {"n2": {"disk_full": True}}}, ("degraded", "the disk of n2 is full")),
     ],

@@ -185,6 +185,14 @@ def test_destroying_an_archive_leaves_the_others(archive: Archive) -> None:
     assert [info.key for info in archive.store.list("")] == others
 
 
+def test_an_upload_that_arrives_after_the_deletion_does_not_revive_the_archive(archive: Archive) -> None:
+    base = add_base(archive, 0)
+    archive.destroy()
+    add_segment(archive, base, 0, 1)
+    archive.set_writer(1, base.timeline, "late")
+    assert not archives_in(archive.store)
+
+
 def add_latest(archive: Archive, uuid: str, group: int) -> Latest:
     description = admin_pb2.Backup(volume="private-volume", uuid=uuid, group=group)
     archive.add(Latest.of(description), description)

@@ -10,8 +10,11 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node import protection
+from keelfs.core import keys
 from keelfs.core.cluster import backups
-from keelfs.metaserver.backup import archiver
+from keelfs.core.entry import NoteLag
+from keelfs.metaserver.backup import archiver, store_calls
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from tests.kit.servers.stream_peer import Harness
@@ -69,7 +72,7 @@ async def test_one_silent_connection_does_not_stall_the_backups_and_a_silent_sto
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, silent_calls: int
 ) -> None:
     """Regression: an upload waited for the connection's timeout of 20 s, and the verdict was ok meanwhile."""
-    monkeypatch.setattr(archiver, "RESEND_S", (0.05, 0.05))
+    monkeypatch.setattr(store_calls, "RESEND_S", (0.05, 0.05))
     has_ended, put, calls = threading.Event(), LocalDir.put, []
 
     def silent(store: LocalDir, key: str, parts: Any) -> None:
@@ -97,3 +100,28 @@ async def test_one_silent_connection_does_not_stall_the_backups_and_a_silent_sto
             assert len(calls) <= 3
     finally:
         has_ended.set()
+
+
+async def test_a_lag_that_was_never_noted_continues_after_a_late_election(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the new leader looked back from its election, instead of from its predecessor's last entry."""
+    async with bucket.served(tmp_path / "data") as site:
+        peer = await site.peer()
+        await flush(site)
+        for method in ("put", "get", "list"):
+            monkeypatch.setattr(LocalDir, method, fail)
+        monkeypatch.setattr(backups, "noted_lag", lambda *_: None)
+        assert not (await peer.create(b"file-1")).errno
+    steady_ns = NodeTime.steady_ns
+    monkeypatch.setattr(NodeTime, "steady_ns", lambda time: steady_ns(time) + HOUR_NS)
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: site.server.leader_state.archiver.lag_ms > HOUR_NS // 10**6)
+
+
+async def test_the_owner_removes_the_lag_note_of_another_cluster(bucket: Bucket, tmp_path: Path) -> None:
+    """Regression: it survived a switchover, and the former owner inherited it after the way back."""
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        assert not (await site.server.leader_state.writes.call(NoteLag("former owner", 1))).errno
+        await until(lambda: site.server.store.get(keys.BACKUP_LAG) is None)

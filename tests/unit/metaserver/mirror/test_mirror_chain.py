@@ -11,7 +11,7 @@ import pytest
 
 from keelfs.core import machine
 from keelfs.core.cluster import forks, mirror
-from keelfs.metaserver.mirror import follower
+from keelfs.metaserver.mirror import follower, progress_reports
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.servers.mirrored import create_mirror_data, equal, mirror_stub, promote
@@ -168,3 +168,21 @@ async def test_a_promoted_chained_mirror_is_followed_by_its_former_upstream(tmp_
         assert (await peer.create(b"late")).errno == errno.EROFS
         assert not (await (await last.peer()).lookup(b"f19")).errno
         await equal(last, middle)
+
+
+@pytest.mark.full
+async def test_reports_through_the_upstream_do_not_wait_for_a_silent_source(tmp_path, monkeypatch):
+    """Regression: each report first waited for all nodes of the source, so that the lag and the verdict went up and down."""
+    monkeypatch.setattr(progress_reports, "REPORT_S", 0.05)
+    async with chain(tmp_path) as (_, _, last):
+        reports, routes = last.server.leader_state.reports, []
+        send = reports._send
+
+        async def send_or_hang(cluster, request):
+            routes.append("detour" if request.source_cluster else "direct")
+            if request.source_cluster:
+                return await send(cluster, request)
+            return await asyncio.Event().wait() if reports.trouble else "it did not answer in time"
+
+        monkeypatch.setattr(reports, "_send", send_or_hang)
+        await until(lambda: routes.count("detour") > 5)

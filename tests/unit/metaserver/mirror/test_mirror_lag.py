@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from unittest import mock
 
 import pytest
 
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.mirror import own_lag, progress_reports
+from keelfs.metaserver.replica.backlog import Backlog, ChangeTime
 from tests.kit.servers.mirrored import create_mirror_data, equal, sites
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import let_pass_async, until
@@ -76,3 +79,11 @@ async def test_a_mirror_reports_its_verdict_to_its_source(tmp_path):
             await until(lambda: known(source) and known(source).problem == "the disk of m1?is full")
             verdict[:] = "ok", ""
             await until(lambda: known(source).health == "ok")
+
+
+async def test_a_cancelled_search_for_the_oldest_change_is_repeated():
+    backlog = Backlog(None, None, 0, ChangeTime(1))
+    with mock.patch.object(backlog, "_first_change", side_effect=asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
+        await backlog.start_after(5, 2)
+    await backlog.start_after(5, 2)
+    assert backlog.oldest == ChangeTime(2)
