@@ -68,7 +68,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             reply.source_answer = await self._ask_source(mirror_info)
         return reply
 
-    async def _ask_source(self, mirror_info: mirror.Mirror) -> changelog_pb2.SourceAnswer:
+    async def _ask_source(self, mirror_info: mirror.Mirror) -> changelog_pb2.SourceAnswer.ValueType:
         """Find out whether the source answers. The follower's trouble does not tell, because it may have a local cause."""
         until_s = self._resources.clock() + _ELECTION_S
         async with aclosing(OtherCluster(mirror_info.source, self._resources.config.tls)) as source:

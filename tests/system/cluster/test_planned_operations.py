@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from keelfs.metaserver.mirror.follower import Follower
+from keelfs.raft.errors import Refused
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.sites import await_copy
 from tests.kit.real.small_disk import small_disk
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
+
+
+def patch() -> None:
+    """Make a mirror's log refuse entries as soon as its disk is full, instead of once it has used up its spare segments."""
+    propose = Follower._propose  # noqa: SLF001
+
+    async def propose_if_room(follower: Follower, *arguments: Any) -> Any:
+        if shutil.disk_usage(follower._resources.config.data_dir).free < 20 << 20:  # noqa: SLF001
+            raise Refused(errno.ENOSPC, "no space for the log")
+        return await propose(follower, *arguments)
+
+    Follower._propose = propose_if_room  # type: ignore[method-assign,assignment]  # noqa: SLF001
 
 
 def break_disk(data: Path) -> None:
@@ -55,17 +71,16 @@ def test_a_sick_mirror_shows_at_its_source_and_takes_over_only_with_force(home: 
 
 def test_a_mirror_whose_log_disk_is_full_does_not_replace_a_running_source(home: Path) -> None:
     """Regression: it could not follow, which was taken for the loss of its source, and so the verdict was skipped."""
-    with Cluster(home) as east:
+    with Cluster(home) as east, small_disk(home / "disk", 300) as disk:
         east.start()
-        west = east.mirror("west", "--store", f"file://{home}/west/objects")
-        created = west.data().rename(home / "created")
-        with small_disk(west.data(), 300) as disk, west:
-            shutil.copytree(created, disk, dirs_exist_ok=True)
+        with east.mirror("disk/west", "--store", f"file://{home}/west-objects") as west:
+            west.server.patch = "tests.system.cluster.test_planned_operations"
             west.server.start()
             await_copy(east, west)
             subprocess.run(["dd", "if=/dev/zero", f"of={disk}/other-program", "bs=1M"], capture_output=True, check=False)
             with east.admin() as source, west.admin() as mirror:
-                wait_for(lambda: source.set_volume(VOLUME, "{}") and mirror.mirror_status().trouble, "a full log", every_s=0.01)
+                source.set_volume(VOLUME, "{}")
+                wait_for(lambda: "no space" in mirror.mirror_status().trouble, "a full log")
                 for words in (["promote"], ["switchover", "--wait", "2s"]):
                     refused = keelfs("mirror", *words, west.address, "--yes", check=False)
                     assert (refused.returncode, "is full" in refused.stderr) == (1, True), refused.stderr
