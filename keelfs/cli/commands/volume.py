@@ -217,6 +217,9 @@ _PriceOption = Annotated[
 ]
 
 
+_FORCED_STORE = "changes the store even if files or backups would then lack data, or are archived"
+
+
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
@@ -268,8 +271,9 @@ def set_volume(
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
         if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
-            also = "changes the store even if files or backups would then lack data, or are archived"
-            objections.require(client, lambda view: objections.to_store_move(view, current.group, name), force_also=also)
+            objections.require(
+                client, lambda view: objections.to_store_move(view, current.group, name), force_also=_FORCED_STORE
+            )
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from keelfs.metaserver.backup import store_calls, timeline_end
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo
+from tests.kit.waiting import let_pass
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -27,7 +27,7 @@ class SlowClock:
 
     def spend(self, seconds: float) -> None:
         self.now_s += seconds
-        time.sleep(0.02)  # blocks only the call's thread, and lets the caller look at the clock
+        let_pass(0.02, "the caller must not send the call again meanwhile")
 
 
 @pytest.fixture
