@@ -217,7 +217,7 @@ _PriceOption = Annotated[
 ]
 
 
-_FORCED_STORE = "changes the store even if files or backups would then lack data, or are archived"
+_FORCED = "changes the store even if files or backups would then lack data, or are archived"
 
 
 def set_volume(
@@ -271,9 +271,7 @@ def set_volume(
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
         if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
-            objections.require(
-                client, lambda view: objections.to_store_move(view, current.group, name), force_also=_FORCED_STORE
-            )
+            objections.require(client, lambda view: objections.to_store_move(view, current.group, name), force_also=_FORCED)
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
