@@ -2322,7 +2322,7 @@ class Evidence(_message.Message):
     LINKS_FIELD_NUMBER: _builtins.int
     RIVAL_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
-    FORKED_VOLUMES_FIELD_NUMBER: _builtins.int
+    DISPUTED_VOLUMES_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2360,7 +2360,7 @@ class Evidence(_message.Message):
         """For each member that it refuses or is refused by, a sentence that says who refuses whom, and why."""
 
     @_builtins.property
-    def forked_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def disputed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes whose stores have recorded changes that this cluster lacks. Only the leader sets this."""
 
     def __init__(
@@ -2379,11 +2379,11 @@ class Evidence(_message.Message):
         links: _abc.Mapping[_builtins.str, Global___LinkEvidence] | None = ...,
         rival: _builtins.str = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        forked_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        disputed_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "forked_volumes", b"forked_volumes", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -231,7 +231,7 @@ async def start_background(
         keep_running(stack, parts.marks.run())
     if not read_only and meta.terms.read_write:
         objects = meta.settings.objects(config.url.volume)
-        deletes = DeleteWorker(meta, parts.store, objects, meta.settings.block_bytes, parts.marks.require_unforked)
+        deletes = DeleteWorker(meta, parts.store, objects, meta.settings.block_bytes, parts.marks.require_undisputed)
         meta.events.deletes_waiting.subscribe(deletes.wake)
         keep_running(stack, deletes.run())
 

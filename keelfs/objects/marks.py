@@ -57,19 +57,19 @@ class _Listing(NamedTuple):
     has_record: bool
 
 
-def forked_text(volume: str) -> str:
+def disputed_text(volume: str) -> str:
     return (
         f"volume {volume!r} deletes no data: its store has recorded changes that this cluster lacks. This server or another "
         "one has run on an old copy or a clone of a disk"
     )
 
 
-def forked_advice(volume: str) -> str:
+def disputed_advice(volume: str) -> str:
     return f"stop all but the right one for good, and confirm that one with `keelfs volume claim keel://SERVER/{volume}`"
 
 
-def forked_error(volume: str) -> str:
-    return f"{forked_text(volume)}. First {forked_advice(volume)}"
+def disputed_error(volume: str) -> str:
+    return f"{disputed_text(volume)}. First {disputed_advice(volume)}"
 
 
 @dataclass(frozen=True, slots=True)

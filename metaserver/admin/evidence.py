@@ -22,7 +22,7 @@ from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.mirror import switchover
 from keelfs.metaserver.resources import ServerResources
-from keelfs.objects.marks import forked_advice, forked_text
+from keelfs.objects.marks import disputed_advice, disputed_text
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _STORES_MAX: Final = 100
@@ -57,15 +57,15 @@ async def collect(
     if leader_state is not None:
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
     if isinstance(leader_state, LeaderState):
-        _add_forks(evidence, leader_state.marks)
+        _add_disputes(evidence, leader_state.marks)
     return evidence
 
 
-def _add_forks(evidence: admin_pb2.Evidence, marks: MarkWatch) -> None:
-    evidence.forked_volumes.extend(islice(marks.forked(), _STORES_MAX))
+def _add_disputes(evidence: admin_pb2.Evidence, marks: MarkWatch) -> None:
+    evidence.disputed_volumes.extend(islice(marks.disputed(), _STORES_MAX))
     for reporter, volume in islice(marks.unconfirmed_reports(), _STORES_MAX):
-        text = f"reported by session {reporter}: {forked_text(volume)}"
-        evidence.mounts.add(cause="store-forked", session=reporter, text=text, advice=forked_advice(volume))
+        text = f"reported by session {reporter}: {disputed_text(volume)}"
+        evidence.mounts.add(cause="store-disputed", session=reporter, text=text, advice=disputed_advice(volume))
 
 
 async def _add_mounts_and_stores(

@@ -10,7 +10,7 @@ Rules
    snapshots are not in the state. Until those backups expire, the volume deletes no slice that existed when they were made
    (`kept_below`).
  - A snapshot without a listed backup is deleted at once, unless an archive that the cluster used earlier may still list it.
- - A volume that has not changed gets no new backup, and a damaged or forked one keeps all its backups.
+ - A volume that has not changed gets no new backup, and a damaged or disputed one keeps all its backups.
 """
 
 from __future__ import annotations
@@ -108,10 +108,10 @@ class _Unlisted(NamedTuple):
     about: admin_pb2.Backup
 
 
-class Forks(Protocol):
-    """The part of MarkWatch (data/mark_watch.py) that keeps the backups of a forked volume."""
+class Disputes(Protocol):
+    """The part of MarkWatch (data/mark_watch.py) that keeps the backups of a disputed volume."""
 
-    def refuse_if_forked(self, volume: Volume) -> None: ...
+    def refuse_if_disputed(self, volume: Volume) -> None: ...
     async def may_expire_backups(self, number: int) -> bool: ...
 
 
@@ -119,7 +119,7 @@ class VolumeBackups:
     """Makes the volumes' backups during one leadership. `errors` has the reason for each volume whose last backup failed."""
 
     def __init__(
-        self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable, marks: Forks
+        self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable, marks: Disputes
     ) -> None:
         self._resources = resources
         self._txn = resources.store
@@ -252,7 +252,7 @@ class VolumeBackups:
         """
         volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
         if volume is not None:
-            self._marks.refuse_if_forked(volume)
+            self._marks.refuse_if_disputed(volume)
         if self._is_off():
             return volume is not None and await self._delete_snapshot(volume, name)
         async with self._listing(WAIT_S, adds=False) as timeline:
@@ -270,7 +270,7 @@ class VolumeBackups:
     @contextlib.asynccontextmanager
     async def destroying(self, volume: Volume) -> AsyncIterator[None]:
         """Remove all backups of a volume before the body destroys it. Raises FsError if the archive does not answer."""
-        self._marks.refuse_if_forked(volume)
+        self._marks.refuse_if_disputed(volume)
         is_listed = self._archiver.is_on and self._is_own(volume.id)
         self._being_destroyed.add(volume.id)
         try:

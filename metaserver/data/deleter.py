@@ -41,7 +41,7 @@ class Deleter:
     writes: Writes
     share: BackgroundShare
     objects: Callable[[int], VolumeObjects]
-    require_unforked: Callable[[int], Awaitable[None]]
+    require_undisputed: Callable[[int], Awaitable[None]]
 
     async def run(self) -> None:
         """Delete the queued slices of presigned volumes, until cancelled.
@@ -80,7 +80,7 @@ class Deleter:
                     ]
                 if not pending:
                     return
-                await self.require_unforked(volume.id)
+                await self.require_undisputed(volume.id)
                 if not (deleted_slices := await self.objects(volume.id).delete(pending)):
                     return
                 async with self.share.step(self.deletes.backlog(volume.id)):

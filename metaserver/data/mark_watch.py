@@ -1,12 +1,12 @@
 """Judges the marks in the volumes' stores, and keeps them current (keelfs/objects/marks.py).
 
-A volume is *forked* if its store has a mark that its history lacks. It still accepts changes, but deletes nothing.
+A volume is *disputed* if its store has a mark that its history lacks. It still accepts changes, but deletes nothing.
 
 Rules
  - A history that only writes must protect its data too. So the leader records the position of each volume that has changed.
  - The servers may lack the store's keys. Mounts that have made changes then take turns, so the number of requests to the store
    does not grow with the number of mounts.
- - The store remembers a fork, and everyone reads it before deleting. So the leader keeps its findings only in memory.
+ - The store remembers a dispute, and everyone reads it before deleting. So the leader keeps its findings only in memory.
  - A mount can report any marks. Its report stops only its own deletions, and gives a warning.
 """
 
@@ -30,7 +30,7 @@ from keelfs.core.model import Volume
 from keelfs.metaserver import buckets
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
-from keelfs.objects.marks import JUDGED_MAX, Verdict, forked_error
+from keelfs.objects.marks import JUDGED_MAX, Verdict, disputed_error
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
@@ -47,14 +47,14 @@ _log = get_logger(__name__)
 
 
 class MarkWatch:
-    """Knows which volumes are forked, during one leadership. All tables are by volume."""
+    """Knows which volumes are disputed, during one leadership. All tables are by volume."""
 
     def __init__(self, resources: ServerResources, sessions: Sessions) -> None:
         self._resources = resources
         self._txn = resources.store
         self._sessions = sessions
-        self._forked: dict[int, Sequence[bytes]] = {}  # the foreign marks that the leader or an administrator has found
-        self._reported: dict[int, int] = {}  # the session that has last reported a fork
+        self._disputed: dict[int, Sequence[bytes]] = {}  # the foreign marks that the leader or an administrator has found
+        self._reported: dict[int, int] = {}  # the session that has last reported a dispute
         self._recorded: dict[int, bytes] = {}  # the newest position of this history that somebody has seen in the store
         self._turn_s: dict[int, float] = {}  # when the last turn began
         self._tried: dict[int, history.Position] = {}  # the position at the start of the leader's last check
@@ -62,22 +62,22 @@ class MarkWatch:
         self._before_expiry: dict[int, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None  # None unless the leader makes its own checks
 
-    def is_forked(self, volume: int) -> bool:
-        return volume in self._forked
+    def is_disputed(self, volume: int) -> bool:
+        return volume in self._disputed
 
-    def refuse_if_forked(self, volume: Volume) -> None:
-        """Raise FsError if the volume is known to be forked."""
-        if volume.id in self._forked:
+    def refuse_if_disputed(self, volume: Volume) -> None:
+        """Raise FsError if the volume is known to be disputed."""
+        if volume.id in self._disputed:
             raise _refusal(volume)
 
-    def forked(self) -> Iterator[str]:
-        """Yield the names of the forked volumes."""
-        return (volume.name for number in sorted(self._forked) if (volume := self._find(number)))
+    def disputed(self) -> Iterator[str]:
+        """Yield the names of the disputed volumes."""
+        return (volume.name for number in sorted(self._disputed) if (volume := self._find(number)))
 
     def unconfirmed_reports(self) -> Iterator[tuple[int, str]]:
-        """Yield the session and the volume's name for each fork that only a mount has reported."""
+        """Yield the session and the volume's name for each dispute that only a mount has reported."""
         for number, session in self._reported.items():
-            if number not in self._forked and (volume := self._find(number)):
+            if number not in self._disputed and (volume := self._find(number)):
                 yield session, volume.name
 
     # --- judging ---
@@ -87,11 +87,11 @@ class MarkWatch:
         verdict = self._verdict(volume.id, positions)
         self._reported.pop(volume.id, None)
         if not verdict.unknown:
-            self._forked.pop(volume.id, None)
+            self._disputed.pop(volume.id, None)
             return verdict
-        if volume.id not in self._forked:
-            _log.error("a volume's store has another history", why=forked_error(volume.name))
-        self._forked[volume.id] = verdict.unknown
+        if volume.id not in self._disputed:
+            _log.error("a volume's store has another history", why=disputed_error(volume.name))
+        self._disputed[volume.id] = verdict.unknown
         return verdict
 
     def judge_for_mount(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
@@ -114,7 +114,7 @@ class MarkWatch:
 
     def _has(self, volume: int, position: bytes) -> bool:
         # A snapshot of a machine's memory continues the epoch too, so it may later reach the count of a foreign mark.
-        if position in self._forked.get(volume, ()):
+        if position in self._disputed.get(volume, ()):
             return False
         try:
             return history.compare(self._txn, history.decode(position), volume) is history.Standing.KNOWN
@@ -151,8 +151,8 @@ class MarkWatch:
 
     # --- the leader's own checks ---
 
-    async def require_unforked(self, number: int) -> None:
-        """Check the volume's marks now. Raises FsError if it is forked or the store fails, CorruptState, ReplicationError."""
+    async def require_undisputed(self, number: int) -> None:
+        """Check the volume's marks now. Raises FsError if it is disputed or the store fails, CorruptState, ReplicationError."""
         volume = reads.volume(self._txn, number)
         cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
         objects = buckets.required(self._resources.config.buckets).of_volume(volume.name, volume.settings_json, cluster)
@@ -172,7 +172,7 @@ class MarkWatch:
         """
         checks = self._before_expiry
         if self._group is None:
-            return number not in self._forked
+            return number not in self._disputed
         if number not in checks:
             is_store_slow = not all(check.done() for check in checks.values())
             checks[number] = self._group.create_task(self._check(number))
@@ -180,7 +180,7 @@ class MarkWatch:
         if not checks[number].done():
             return False
         del checks[number]
-        return number not in self._forked
+        return number not in self._disputed
 
     async def run(self) -> None:
         """Check the volumes that are due, until cancelled. Each has its own task, so that none waits for another's store."""
@@ -202,8 +202,8 @@ class MarkWatch:
                 await asyncio.sleep(0)
 
     async def _due(self, *, is_slow_round: bool) -> set[int]:
-        """Return the volumes that have changed or are forked. In a new leadership, all count as changed."""
-        due, live = set(self._forked), set[int]()
+        """Return the volumes that have changed or are disputed. In a new leadership, all count as changed."""
+        due, live = set(self._disputed), set[int]()
         with contextlib.suppress(CorruptState):
             async for volume in paced(list(reads.volumes(self._txn))):
                 if volume.is_live:
@@ -218,13 +218,13 @@ class MarkWatch:
         self._failed.discard(number)
         try:
             self._tried[number] = history.position(self._txn, number)
-            await self.require_unforked(number)
+            await self.require_undisputed(number)
         except _FAILURES:  # StoreWatch reports a store that fails
-            if number not in self._forked:
+            if number not in self._disputed:
                 self._failed.add(number)
         else:
             self._turn_s[number] = self._resources.clock()
 
 
 def _refusal(volume: Volume) -> FsError:
-    return FsError(errno.EBUSY, forked_error(volume.name))
+    return FsError(errno.EBUSY, disputed_error(volume.name))

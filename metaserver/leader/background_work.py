@@ -96,7 +96,7 @@ class BackgroundWork:
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
         tasks.start(
-            "deleter", Deleter(store, self.deletes, writes, self.share, objects.objects, self.marks.require_unforked).run
+            "deleter", Deleter(store, self.deletes, writes, self.share, objects.objects, self.marks.require_undisputed).run
         )
         uptime_s = self._resources.time.uptime_s()
         tasks.start("snapshot schedules", partial(self.schedules.run, uptime_s))
@@ -151,7 +151,7 @@ class BackgroundWork:
             return iter(())
         store = self._resources.store
         quarantined = {volume for volume, _ in quarantine.all_quarantines(store)}
-        is_barred = cache(lambda volume: self._stores.why_barred(volume) or self.marks.is_forked(volume))
+        is_barred = cache(lambda volume: self._stores.why_barred(volume) or self.marks.is_disputed(volume))
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         deletions = (
             deletion

@@ -279,7 +279,7 @@ class VolumeMover:
         current, planned = (parse_object(volume.settings_json) for volume in (self._require_owned(), plan.volume))
         if current.get("far_store") or current.get("store") != planned.get("store"):
             raise FsError(errno.EAGAIN, "the volume is moving to another store; finish that with `keelfs volume set --store`")
-        await self._mover.marks.require_unforked(self.volume)  # another history could no longer read archived data
+        await self._mover.marks.require_undisputed(self.volume)  # another history could no longer read archived data
         objects = SliceObjects.of(self._mover.resources, self._require_owned())
         if not (chosen := await self._choose(plan, objects, batch)):
             return

@@ -24,7 +24,7 @@ from keelfs.base.wording import age_text, duration_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
-from keelfs.objects.marks import forked_advice, forked_text
+from keelfs.objects.marks import disputed_advice, disputed_text
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.raft.fitness import Wait
 
@@ -135,8 +135,8 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
         if not (view.backups.status.intended_store and leader.evidence.mirror.unfinished):
             yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
-    for volume in leader.evidence.forked_volumes:
-        yield Problem(ProblemKind.STORE_FORKED, volume, forked_text(volume), forked_advice(volume))
+    for volume in leader.evidence.disputed_volumes:
+        yield Problem(ProblemKind.STORE_DISPUTED, volume, disputed_text(volume), disputed_advice(volume))
     if leader.evidence.rival:
         text = f"another cluster may accept writes too, because the former source answers: {leader.evidence.rival}"
         advice = "choose the cluster that stays, and run `keelfs mirror demote` at the others and at the former source"

@@ -39,7 +39,7 @@ class ProblemKind(enum.StrEnum):
     CHANGELOG_CUT = "changelog-cut"
     VOLUME_DAMAGED = "volume-damaged"
     STORE_LOST = "store-lost"
-    STORE_FORKED = "store-forked"
+    STORE_DISPUTED = "store-disputed"
     STORE_FAILING = "store-failing"
     STORE_UNSEEN = "store-unseen"
     STORE_UNCHECKED = "store-unchecked"

@@ -107,7 +107,7 @@ def take_ownership(
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
         if OwnerState.SILENT not in effort.value and _is_of_other_history(client, former) and marks.exist(store, prefix):
-            raise Forked(marks.forked_error(volume.name))
+            raise Disputed(marks.disputed_error(volume.name))
     own_prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
     if counters := [
         former.next_slice for prefix, former in foreign.items() if former.volume == owner.volume or prefix == own_prefix
@@ -163,16 +163,16 @@ def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Eff
         take_ownership(client, volume, store, effort)
 
 
-class Forked(ClientError):
+class Disputed(ClientError):
     """The store has a mark that the volume's history lacks (keelfs/objects/marks.py)."""
 
 
-def require_unforked(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
-    """Record the volume's position. Raises Forked if another history may need the objects, and ObjectStoreError."""
+def require_undisputed(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
+    """Record the volume's position. Raises Disputed if another history may need the objects, and ObjectStoreError."""
     if volume.destroyed:  # it may have no position any more, and the command that began this has checked the marks
         return
     if not asyncio.run(_marks(client, volume, store).check(partial(_judge, client, volume.name))):
-        raise Forked(marks.forked_error(volume.name))
+        raise Disputed(marks.disputed_error(volume.name))
 
 
 def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
@@ -182,12 +182,12 @@ def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
         store_errors(f"the store {url} of volume {volume.name} does not work"),
         closing(open_store(url, create=False)) as store,
     ):
-        was_forked = asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
-        if was_forked:
+        was_disputed = asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
+        if was_disputed:
             # An old disk may have logged nothing yet. The other history would then know its position, and go on deleting.
             client.set_volume(volume.name, "{}")
-        require_unforked(client, volume, store)
-    return was_forked
+        require_undisputed(client, volume, store)
+    return was_disputed
 
 
 def _marks(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> marks.Marks:

@@ -62,7 +62,7 @@ def gc(
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
     from keelfs.admin.stores.garbage import FAILED, collect_needed, find
-    from keelfs.admin.stores.store_owner import require_unforked, take_ownership
+    from keelfs.admin.stores.store_owner import require_undisputed, take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
@@ -101,7 +101,7 @@ def gc(
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
                 # Only the owner may delete: this cluster's metadata does not show which objects another owner needs.
                 take_ownership(client, volume, store)
-                require_unforked(client, client.volume(volume.name), store)
+                require_undisputed(client, client.volume(volume.name), store)
                 for origin, origin_report in findings.items():
                     if origin_report.leaked:
                         deleted = _remove(store, prefixes[origin], origin_report, partial(read_needed, origin))

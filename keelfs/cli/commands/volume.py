@@ -397,17 +397,17 @@ def claim_volume(
 def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
     """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
 
-    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is forked, because
+    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is disputed, because
     the other history shares its backups too.
     """
-    from keelfs.admin.stores.store_owner import Forked, require_unforked, take_ownership
+    from keelfs.admin.stores.store_owner import Disputed, require_undisputed, take_ownership
     from keelfs.objects.stores import open_store
 
     try:
         with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
             take_ownership(client, volume, store)
-            require_unforked(client, volume, store)
-    except Forked:
+            require_undisputed(client, volume, store)
+    except Disputed:
         raise
     except ClientError as error:
         return error

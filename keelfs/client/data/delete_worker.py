@@ -50,7 +50,7 @@ def poll_s(sessions: int) -> float:
 class DeleteWorker:
     """Works through the delete queue. Start `run` in a task, and call `wake` on the event `deletes_waiting`.
 
-    `require_unforked` raises FsError if another history of the volume may need the objects (own_marks.py).
+    `require_undisputed` raises FsError if another history of the volume may need the objects (own_marks.py).
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class DeleteWorker:
         store: ObjectStore,
         objects: ObjectNames,
         block_bytes: int,
-        require_unforked: Callable[[], Awaitable[None]],
+        require_undisputed: Callable[[], Awaitable[None]],
         *,
         clock: Clock | None = None,
         rng: random.Random | None = None,
@@ -69,7 +69,7 @@ class DeleteWorker:
         self._store = store
         self._objects = objects
         self._block_bytes = block_bytes
-        self._require_unforked = require_unforked
+        self._require_undisputed = require_undisputed
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
         self._batch_slices = BATCH_SLICES
@@ -118,7 +118,7 @@ class DeleteWorker:
         refused = len(assigned.pending_deletions) - len(pending)
         if not pending:
             return 0, refused
-        await self._require_unforked()
+        await self._require_undisputed()
         owner_id = OwnerId(self._client.attachment.cluster, self._client.attachment.settings.uuid)
         deleted = await asyncio.get_running_loop().run_in_executor(
             self._thread, delete_slices, self._store, self._objects, self._block_bytes, owner_id, pending

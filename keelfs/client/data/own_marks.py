@@ -16,7 +16,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.objects.marks import Marks, Verdict, forked_error
+from keelfs.objects.marks import Marks, Verdict, disputed_error
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.ownership import OwnerId
 from keelfs.objects.volume_settings import DataAccess
@@ -36,7 +36,7 @@ class OwnMarks:
         self._volume = volume
         self._recorded = 0, -1  # a mark covers the changes of this session up to this seq
 
-    async def require_unforked(self) -> None:
+    async def require_undisputed(self) -> None:
         """Record the volume's position. Raises FsError if the store has another history or fails."""
         meta = self._meta
         owner_id = OwnerId(meta.attachment.cluster, meta.settings.uuid)
@@ -44,11 +44,11 @@ class OwnMarks:
             lambda: contextlib.nullcontext(self._store.primary()), meta.settings.objects(self._volume).prefix, owner_id
         )
         try:
-            is_unforked = await marks.check(self._judge)
+            is_undisputed = await marks.check(self._judge)
         except ObjectStoreError as error:
             raise FsError(errno.EIO, str(error)) from error
-        if not is_unforked:
-            raise FsError(errno.EBUSY, forked_error(self._volume))
+        if not is_undisputed:
+            raise FsError(errno.EBUSY, disputed_error(self._volume))
 
     async def run(self) -> None:
         """Keep the marks current, until cancelled."""
@@ -71,7 +71,7 @@ class OwnMarks:
         try:
             turn = (await meta.read(pb.Request(offer_mark=pb.OfferMark(leaving=is_leaving)))).mark_turn
             if turn == pb.MARK_TURN_NOW:
-                await self.require_unforked()
+                await self.require_undisputed()
         except FsError as error:
             _log.debug("the volume's position was not checked in its store", why=str(error))
             return

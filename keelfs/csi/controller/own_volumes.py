@@ -108,7 +108,7 @@ def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     settings = VolumeSettings.parse(volume.settings_json)
     with closing(open_store(settings.store_url, keys=secret.store_variables)) as store:
         store_owner.take_ownership(admin, volume, store)  # refused if another cluster has taken the objects over
-        store_owner.require_unforked(admin, volume, store)
+        store_owner.require_undisputed(admin, volume, store)
     admin.destroy_volume(name, force=True, begin_only=True)
     purge_volume(settings.store_url, settings.objects(name), settings.uuid, secret.store_variables)
     admin.destroy_volume(name, force=True)

@@ -115,11 +115,11 @@ async def verdict(site: Harness) -> Any:
 
 
 async def finding(site: Harness) -> str:
-    return "".join(str(problem) for problem in (await verdict(site)).problems if problem.kind is ProblemKind.STORE_FORKED)
+    return "".join(str(problem) for problem in (await verdict(site)).problems if problem.kind is ProblemKind.STORE_DISPUTED)
 
 
-async def require_unforked(bucket: Bucket, site: Harness) -> None:
-    await ask(site, lambda client: store_owner.require_unforked(client, client.volume("vol"), bucket.store))
+async def require_undisputed(bucket: Bucket, site: Harness) -> None:
+    await ask(site, lambda client: store_owner.require_undisputed(client, client.volume("vol"), bucket.store))
 
 
 async def test_an_old_disk_deletes_nothing_until_it_is_confirmed(bucket: Bucket, tmp_path: Path) -> None:
@@ -179,13 +179,13 @@ async def test_an_old_disk_does_not_adopt_the_objects_of_a_later_volume_with_the
         await site.make_volume(store=bucket.store.url)
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         await bucket.write(await site.peer(), 2)
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
     async with server(tmp_path / "clone", has_keys=False) as site:
         monkeypatch.setattr(store_owner, "admin", lambda *_, **__: admin(site.admin))  # it has the original's address
         with pytest.raises(ClientError, match="deletes no data"):
             await collect_garbage(site)
         await claim(site)
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
 
 
 async def test_mounts_keep_the_marks_if_the_servers_have_no_keys(bucket: Bucket, tmp_path: Path) -> None:
@@ -193,11 +193,11 @@ async def test_mounts_keep_the_marks_if_the_servers_have_no_keys(bucket: Bucket,
         await mount.leave()
     async with server(tmp_path / "clone", has_keys=False) as site, mounted(site) as mount:
         with pytest.raises(FsError, match="deletes no data"):
-            await mount.require_unforked()
+            await mount.require_undisputed()
         assert "deletes no data" in str((await verdict(site)).warnings)
         await claim(site)
         assert "deletes no data" not in str(await verdict(site))
-        await mount.require_unforked()
+        await mount.require_undisputed()
 
 
 async def test_one_mount_at_a_time_gets_a_turn_and_so_does_the_last_that_leaves(
@@ -211,7 +211,7 @@ async def test_one_mount_at_a_time_gets_a_turn_and_so_does_the_last_that_leaves(
         await detach(first)
         assert (await last.read(offer_mark={})).mark_turn == pb.MARK_TURN_LATER
         assert (await last.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_NOW
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
         assert (await last.read(offer_mark={})).mark_turn == pb.MARK_TURN_NEEDLESS
 
 
@@ -226,7 +226,7 @@ async def test_a_mount_that_invents_marks_stops_nobody_else(bucket: Bucket, tmp_
         assert not await finding(site)
 
 
-async def test_a_forked_volume_keeps_its_backups(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disputed_volume_keeps_its_backups(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with server(tmp_path / "original") as site:
         await write(bucket, site, 2)
     monkeypatch.setattr(mark_watch, "INTERVAL_S", 3600.0)  # the expiry itself must look
@@ -256,7 +256,7 @@ async def test_restarts_restores_and_recoveries_need_no_further_confirmation(buc
     async with server(tmp_path / "original") as site:
         await ask(site, lambda client: image_download.download(client.save_image(), tmp_path / "image"))
         await write(bucket, site, 2)
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
     settings = complete(name="n1", listen="127.0.0.1:100")
     await asyncio.to_thread(node_directory.restore, tmp_path / "image", tmp_path / "restored", settings)
     async with node(tmp_path / "restored") as site:
@@ -264,11 +264,11 @@ async def test_restarts_restores_and_recoveries_need_no_further_confirmation(buc
         async with site.server.resources.pressure.paused():
             clone_disk(tmp_path / "restored", tmp_path / "survivor")
         await bucket.write(await site.peer(), 3)
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
     await asyncio.to_thread(node_directory.recover_alone, tmp_path / "survivor")
     async with node(tmp_path / "survivor") as site:
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.ASKED))
-        await require_unforked(bucket, site)
+        await require_undisputed(bucket, site)
 
 
 async def test_a_new_leader_knows_the_marks_of_the_old_one(tmp_path: Path) -> None:
@@ -283,7 +283,7 @@ async def test_a_new_leader_knows_the_marks_of_the_old_one(tmp_path: Path) -> No
         await first.stop()
         leader = await until(lambda: next((other for other in others if other.leads), None), "a new leader")
         await write(bucket, leader.harness, 2)
-        await leader.server.leader_state.marks.require_unforked(volume.id)
+        await leader.server.leader_state.marks.require_undisputed(volume.id)
 
 
 async def test_a_mark_stays_foreign_when_a_server_with_the_same_epoch_reaches_its_count(bucket: Bucket, tmp_path: Path) -> None:
@@ -294,6 +294,6 @@ async def test_a_mark_stays_foreign_when_a_server_with_the_same_epoch_reaches_it
         ahead = history.encode(history.Position(count + 2, epoch))
         bucket.store.put(f"{mark_keys(bucket)[0][:-34]}{ahead.hex()}_0", [b""])
         for number in (3, 4):
-            with pytest.raises(store_owner.Forked):
-                await require_unforked(bucket, site)
+            with pytest.raises(store_owner.Disputed):
+                await require_undisputed(bucket, site)
             await write(bucket, site, number)

@@ -105,13 +105,13 @@ class Bench:
     def __init__(self) -> None:
         self.queue, self.store, self.clock = Queue(), Store(), GatedClock()
         self.tasks = BackgroundTasks()
-        self.require_unforked = AsyncMock()
+        self.require_undisputed = AsyncMock()
         self.worker = DeleteWorker(
             self.queue,
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
-            self.require_unforked,
+            self.require_undisputed,
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -251,7 +251,7 @@ async def test_batches_grow_with_the_backlog(bench: Bench) -> None:
 
 
 async def test_nothing_is_deleted_while_the_store_has_another_history(bench: Bench) -> None:
-    bench.require_unforked.side_effect = FsError(errno.EBUSY)
+    bench.require_undisputed.side_effect = FsError(errno.EBUSY)
     bench.queue.add(1, 1)
     bench.tasks.start(bench.worker.run())
     await until(lambda: bench.clock.slept)

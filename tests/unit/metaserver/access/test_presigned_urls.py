@@ -373,7 +373,7 @@ async def test_the_service_deletes_nothing_while_the_store_has_another_history(s
     ownership.write(scene.store, "vol", ownership.Owner(server.cluster_id, scene.uuid))
     await add_foreign_mark(scene.store, ownership.OwnerId(server.cluster_id, scene.uuid))
     await scene.truncate(ino, 0)
-    await until(lambda: list(server.leader_state.marks.forked()))
+    await until(lambda: list(server.leader_state.marks.disputed()))
     assert len(list(reads.pending_deletions(server.store))) == len(list(scene.store.list("vol/chunks/"))) == 1
 
 
