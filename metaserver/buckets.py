@@ -78,10 +78,11 @@ class VolumeObjects(Protocol):
         This also works for volumes with direct data access.
         """
 
-    async def check_marks(self, judge: Judge) -> bool:
+    async def check_marks(self, judge: Judge, *, is_routine: bool) -> bool:
         """Record the volume's position, and return whether its history has all marks (keelfs/objects/marks.py).
 
-        This also works for volumes with direct data access.
+        This also works for volumes with direct data access. Routine checks have their own queue, so they delay no others. Fails
+        with EACCES if this server lacks the credentials, the rights or the directory.
         """
 
     async def lacks_space(self) -> bool:

@@ -87,7 +87,7 @@ class _MarkTurnEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MarkTurn.Val
     MARK_TURN_NEEDLESS: _MarkTurn.ValueType  # 0
     """The store has the current position."""
     MARK_TURN_LATER: _MarkTurn.ValueType  # 1
-    """Somebody else has just had a turn. Offer again later."""
+    """The leader records it, or somebody else has just had a turn. Offer again later."""
     MARK_TURN_NOW: _MarkTurn.ValueType  # 2
     """Record it now."""
 
@@ -97,7 +97,7 @@ class MarkTurn(_MarkTurn, metaclass=_MarkTurnEnumTypeWrapper):
 MARK_TURN_NEEDLESS: MarkTurn.ValueType  # 0
 """The store has the current position."""
 MARK_TURN_LATER: MarkTurn.ValueType  # 1
-"""Somebody else has just had a turn. Offer again later."""
+"""The leader records it, or somebody else has just had a turn. Offer again later."""
 MARK_TURN_NOW: MarkTurn.ValueType  # 2
 """Record it now."""
 Global___MarkTurn: _TypeAlias = MarkTurn  # noqa: Y015

@@ -9,11 +9,17 @@ Rules
  - Whoever deletes objects calls `check` first, and stops if the leader's history lacks a mark.
  - `check` writes the current position, and lists the marks after that. So if two histories check at once, at least one sees the
    other, in any store. A write that arrives late only adds a position that its history has.
- - A history that finds a foreign mark writes its own too. Nobody knows which one is the original, so both stop.
+ - A history that finds a foreign mark logs an entry, which the other lacks, and marks that. Nobody knows which one is the
+   original, so both stop.
  - A history removes only its own marks, and never the newest, which a history that lacks an older one lacks too. Only `confirm`
    removes foreign marks.
  - The marks of other owners are ignored. A restored, recovered or promoted cluster has a new ID, so it starts without marks.
  - A full store may refuse the mark. Deletions then go on, because nothing else would make room.
+ - A store that passes to a mirror gets a mark that no history has (`bar`), which stops every old disk of its former owner.
+
+Not protected
+ - Changes that have no mark yet.
+ - An original that has not changed since it was cloned: the clone has all its marks, and deletes until the original checks.
 
 To release 0.4.0, a mark is a note that shares no slice (sharing.py).
 """
@@ -35,8 +41,9 @@ from keelfs.objects.ownership import OwnerId
 
 _T = TypeVar("_T")
 
-#: The most positions that the leader judges at a time. A volume normally has two marks.
+#: The most positions that the leader judges at a time. A volume normally has two marks. A full page says that more follow.
 JUDGED_MAX: Final = 256
+_OF_NO_HISTORY: Final = b"\xff" * 16
 
 
 class Verdict(NamedTuple):
@@ -85,10 +92,18 @@ class Marks:
         listing = await self._call(self._list)
         if not listing.positions and not listing.has_record:
             return True
-        verdict = await self._judge(listing, judge)
+        verdict, own = await _judge(listing.positions, judge)
         if verdict.position and verdict.position not in listing.positions:
-            await self._call(partial(self._write, verdict.position))
-            verdict = await self._judge(await self._call(self._list), judge)
+            try:
+                await self._call(partial(self._write, verdict.position))
+            except ObjectStoreError:
+                if verdict.unknown:
+                    return False
+                raise
+            verdict, own = await _judge((await self._call(self._list)).positions, judge)
+        # Two stay, so that a listing that runs while one mark replaces another still finds one.
+        with contextlib.suppress(ObjectStoreError):  # a retention policy may keep them for a while
+            await self._remove(own[:-2][:JUDGED_MAX])
         return not verdict.unknown
 
     async def confirm(self, judge: Judge) -> bool:
@@ -100,20 +115,9 @@ class Marks:
         await self._remove(unknown)
         return bool(unknown)
 
-    async def _judge(self, listing: _Listing, judge: Judge) -> Verdict:
-        """Ask the leader about the listed marks, and remove those of its history that a newer one makes needless."""
-        judged = listing.positions[:JUDGED_MAX]
-        verdict = await judge(judged)
-        own = [position for position in judged if position not in verdict.unknown]
-        # Two stay, so that a listing that runs while one mark replaces another still finds one.
-        await self._remove(own[:-2])
-        if len(judged) < len(listing.positions) and not verdict.unknown:
-            raise ObjectStoreError(f"{self.prefix}/{sharing.FOLDER}/ has too many marks; try again", transient=True)
-        return verdict
-
     def _list(self, store: ObjectStore) -> _Listing:
         keys = [info.key for info in store.list(f"{self.prefix}/{sharing.FOLDER}/")]
-        stem = self._stem()
+        stem = _stem(self.prefix, self.owner_id)
         own_keys = [key for key in keys if sharing.is_mark(key) and key.startswith(stem)]
         positions = sorted(bytes.fromhex(key.removeprefix(stem).removesuffix("_0")) for key in own_keys)
         return _Listing(positions, ownership.record_key(self.prefix) in keys)
@@ -129,12 +133,8 @@ class Marks:
         if positions:
             await self._call(lambda store: store.delete([self._key(position) for position in positions]))
 
-    def _stem(self) -> str:
-        checksum = hashlib.sha256("/".join(self.owner_id).encode()).hexdigest()[:16]
-        return f"{self.prefix}/{sharing.FOLDER}/{checksum}"
-
     def _key(self, position: bytes) -> str:
-        return f"{self._stem()}{position.hex()}_0"
+        return _key(self.prefix, self.owner_id, position)
 
     async def _call(self, call: Callable[[ObjectStore], _T]) -> _T:
         """Call the store in a daemon thread: a store that hangs must not keep the process from stopping."""
@@ -144,6 +144,32 @@ class Marks:
                 return call(store)
 
         return await in_daemon_thread(run)
+
+
+async def _judge(positions: Sequence[bytes], judge: Judge) -> tuple[Verdict, list[bytes]]:
+    """Judge pages of marks until one has a foreign mark. Return the last verdict, and the history's own marks so far."""
+    own: list[bytes] = []
+    for start in range(0, len(positions) + 1, JUDGED_MAX):
+        page = positions[start : start + JUDGED_MAX]
+        verdict = await judge(page)
+        own += [position for position in page if position not in verdict.unknown]
+        if verdict.unknown:
+            break
+    return verdict, own
+
+
+def _stem(prefix: str, owner_id: OwnerId) -> str:
+    checksum = hashlib.sha256("/".join(owner_id).encode()).hexdigest()[:16]
+    return f"{prefix}/{sharing.FOLDER}/{checksum}"
+
+
+def _key(prefix: str, owner_id: OwnerId, position: bytes) -> str:
+    return f"{_stem(prefix, owner_id)}{position.hex()}_0"
+
+
+def bar(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
+    """Stop all histories of an owner from deleting below a prefix, until its marks are cleared. Raises ObjectStoreError."""
+    store.put(_key(prefix, owner_id, _OF_NO_HISTORY), [b""])
 
 
 def exist(store: ObjectStore, prefix: str) -> bool:

@@ -236,15 +236,22 @@ class _Survey:
         return answer.headers.get(self._store.bucket.cloud.expiry, "")
 
     def _versions(self, rules: Sequence[_Json]) -> Iterator[PolicyFinding]:
-        cleaned = [_prefix_of(lifecycle_rule) for lifecycle_rule in rules if "NoncurrentVersionExpiration" in lifecycle_rule]
-        if not any(prefix is not None and self._top.startswith(prefix) for prefix in cleaned):
-            rule = {"ID": "keelfs-old-versions", "Status": "Enabled", "Filter": {"Prefix": self._top}}
-            expirations = {
-                "NoncurrentVersionExpiration": {"NoncurrentDays": 7},
-                "Expiration": {"ExpiredObjectDeleteMarker": True},
-            }
-            text = f"{self._name} keeps versions for ever, so deleted data frees no space. Add this to its lifecycle rules"
-            yield PolicyFinding(False, f"{text}: {json.dumps(rule | expirations)}")
+        prefixes = [(_prefix_of(rule), rule) for rule in rules]
+        covering = [rule for prefix, rule in prefixes if prefix is not None and self._top.startswith(prefix)]
+        if not any("NoncurrentVersionExpiration" in rule for rule in covering):
+            text = f"{self._name} keeps versions for ever, so deleted data frees no space"
+        elif not any(rule.get("Expiration", {}).get("ExpiredObjectDeleteMarker") for rule in covering):
+            text = f"{self._name} keeps delete markers for ever, so listings get slower and slower"
+        else:
+            return
+        advised = {
+            "ID": "keelfs-old-versions",
+            "Status": "Enabled",
+            "Filter": {"Prefix": self._top},
+            "NoncurrentVersionExpiration": {"NoncurrentDays": 7},
+            "Expiration": {"ExpiredObjectDeleteMarker": True},
+        }
+        yield PolicyFinding(False, f"{text}. Add this to its lifecycle rules: {json.dumps(advised)}")
 
     def _lock(self, answer: _Json) -> Iterator[PolicyFinding]:
         if retention := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):

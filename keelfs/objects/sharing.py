@@ -62,6 +62,11 @@ def is_mark(key: str) -> bool:
     return _MARK.fullmatch(key) is not None
 
 
+def is_occupied(store: ObjectStore, prefix: str) -> bool:
+    """Whether a prefix has objects other than marks, which can outlast their volume. Raises ObjectStoreError."""
+    return any(not is_mark(info.key) for info in store.list(f"{prefix}/"))
+
+
 def is_of_backups(key: str) -> bool:
     """Whether a note's borrower is a backup archive. An archive's ID is recognized by being shorter than a volume's uuid."""
     return (note := _NOTE.fullmatch(key)) is not None and len(note[1]) == _ARCHIVE_ID_LENGTH

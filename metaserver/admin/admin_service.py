@@ -144,7 +144,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def JudgeMarks(self, request: admin_pb2.JudgeMarksRequest, context: object) -> admin_pb2.JudgeMarksReply:
         leader_state = self._owner_state()
         await self._read_barrier()
-        verdict = leader_state.marks.judge(self._find(request.volume), request.positions)
+        verdict = await leader_state.marks.judge(self._find(request.volume), request.positions)
         return admin_pb2.JudgeMarksReply(position=verdict.position, unknown=verdict.unknown)
 
     @answering

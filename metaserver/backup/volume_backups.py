@@ -111,7 +111,7 @@ class _Unlisted(NamedTuple):
 class Disputes(Protocol):
     """The part of MarkWatch (data/mark_watch.py) that keeps the backups of a disputed volume."""
 
-    def refuse_if_disputed(self, volume: Volume) -> None: ...
+    async def refuse_if_disputed(self, volume: Volume, *, needs_verdict: bool) -> None: ...
     async def may_expire_backups(self, number: int) -> bool: ...
 
 
@@ -252,7 +252,7 @@ class VolumeBackups:
         """
         volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
         if volume is not None:
-            self._marks.refuse_if_disputed(volume)
+            await self._marks.refuse_if_disputed(volume, needs_verdict=True)
         if self._is_off():
             return volume is not None and await self._delete_snapshot(volume, name)
         async with self._listing(WAIT_S, adds=False) as timeline:
@@ -270,7 +270,8 @@ class VolumeBackups:
     @contextlib.asynccontextmanager
     async def destroying(self, volume: Volume) -> AsyncIterator[None]:
         """Remove all backups of a volume before the body destroys it. Raises FsError if the archive does not answer."""
-        self._marks.refuse_if_disputed(volume)
+        # Without backups, this removes nothing from any store. So a store that is gone does not keep its volume for ever.
+        await self._marks.refuse_if_disputed(volume, needs_verdict=self._archiver.is_on)
         is_listed = self._archiver.is_on and self._is_own(volume.id)
         self._being_destroyed.add(volume.id)
         try:

@@ -68,7 +68,7 @@ class LeaderState(ElectedState, WriteConditions):
             else None
         )
         self.archiver: Final = Archiver(resources)
-        self.marks: Final = MarkWatch(resources, sessions)
+        self.marks: Final = MarkWatch(resources, sessions, writes)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases, self.marks)
         self.background = BackgroundWork(
             resources,

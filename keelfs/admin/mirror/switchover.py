@@ -155,7 +155,7 @@ class Switchover:
         former_owner = f"cluster {self._old.members().cluster_id}"
         for volume in self._unfinished():
             with _opened(_settings(volume).store_url) as store:
-                store_owner.take_ownership(self._new.of_volume(volume.name), volume, store)
+                store_owner.take_back(self._new.of_volume(volume.name), volume, store)
                 store.delete([mirror_store.NOTE])
             with _opened(_settings(volume).previous_store) as store:
                 mirror_store.mark(store, former_owner)

@@ -140,6 +140,7 @@ class _Bucket:
         self._cloud_store: CloudStore | None = None
         self._owner_reads = asyncio.Semaphore(_OWNER_READS_MAX)
         self.mark_checks = asyncio.Semaphore(_MARK_CHECKS_MAX)
+        self.routine_mark_checks = asyncio.Semaphore(_MARK_CHECKS_MAX)
         self._searching = threading.Lock()  # for credentials
         self._keyless_until_s = 0.0
 
@@ -342,10 +343,18 @@ class _Volume:
         with _as_fs_error():
             return await self._primary.owners(self._names.owned(), self._owner_id)
 
-    async def check_marks(self, judge: Judge) -> bool:
-        async with self._primary.mark_checks:
-            with _as_fs_error():
-                return await Marks(self._primary.opened, self._names.prefix, self._owner_id).check(judge)
+    async def check_marks(self, judge: Judge, *, is_routine: bool) -> bool:
+        bucket = self._primary
+        async with bucket.routine_mark_checks if is_routine else bucket.mark_checks:
+            try:
+                with _as_fs_error():
+                    return await Marks(bucket.opened, self._names.prefix, self._owner_id).check(judge)
+            except FsError as error:
+                cause = error.__cause__
+                lacks_directory = cause is not None and isinstance(cause.__cause__, FileNotFoundError)
+                if isinstance(cause, ObjectDenied) or lacks_directory:
+                    raise FsError(errno.EACCES, error.detail) from error
+                raise
 
     async def try_write(self) -> None:
         await in_daemon_thread(self._primary.try_write)

@@ -22,7 +22,7 @@ import heapq
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import count, islice
 from typing import Final
@@ -39,7 +39,7 @@ from keelfs.objects import policies, sharing
 from keelfs.objects.garbage import SliceSet, slice_of
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ORIGIN_SHIFT, block_size
-from keelfs.objects.object_store import ObjectClasses, ObjectStore, store_errors
+from keelfs.objects.object_store import ObjectClasses, ObjectDenied, ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.stores import make_store, open_store
 from keelfs.objects.tiered_store import has_block
 from keelfs.objects.volume_settings import VolumeSettings
@@ -63,8 +63,8 @@ def move(
 ) -> None:
     """Make `url` the volume's only store. Raises ClientError; calling again resumes the move.
 
-    With `force`, the move begins even if the new store is an incomplete copy, would lack the objects of backups, or if objects
-    are archived.
+    With `force`, the move begins even if the new store is an incomplete copy, would lack the objects of backups, if objects
+    are archived, or if the old store's marks are foreign or cannot be checked.
     """
     volume = client.volume(name)
     initial_urls = store_owner.store_urls(volume)
@@ -74,7 +74,7 @@ def move(
         if initial_urls[0] != url:
             _begin(client, volume, url, say, force=force)
         if old := VolumeSettings.parse(client.volume(name).settings_json).previous_store:
-            sameness = _finish(client, volume, url, old, say, settle_s)
+            sameness = _finish(client, volume, url, old, say, settle_s, force=force)
         else:
             sameness = Sameness.SAME
             say(f"{url} is the volume's present store under another address; nothing needs to be copied")
@@ -108,11 +108,24 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
                 _require_none_archived(client.of_volume(volume.name), volume, others[0])
             policies.require(url, _prefixes(volume), say)
         if not is_current:
+            for old_url in others:  # the new store would not show a dispute
+                _check_marks(client, volume, old_url, say, force=force)
             mirror_store.require_not_mirror_store(store)
             _require_free(store, volume, url)
             store_owner.take_ownership(client, volume, store, store_owner.Effort.ASKED)
     fallback = {} if is_current else {"far_store": (others or unknown)[0]}
     client.set_volume(volume.name, json.dumps({"store": url, **fallback}))
+
+
+def _check_marks(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None], *, force: bool) -> None:
+    """Record the volume's position in its old store. Raises ClientError if that fails or shows a dispute, unless forced."""
+    try:
+        with suppress(ObjectDenied), closing(open_store(url, create=False)) as store:  # a volume may leave a read-only store
+            store_owner.require_undisputed(client, volume, store)
+    except (store_owner.Disputed, ObjectStoreError) as error:
+        if not force:
+            raise ClientError(f"the marks in {url} stop the move: {error}. --force moves the volume anyway") from error
+        say(f"warning: the move ignores the marks in {url}: {error}")
 
 
 def _prefixes(volume: admin_pb2.Volume) -> list[str]:
@@ -150,12 +163,21 @@ def _require_none_archived(client: AdminClient, volume: admin_pb2.Volume, url: s
 
 
 def _finish(
-    client: AdminClient, volume: admin_pb2.Volume, url: str, old: str, say: Callable[[str], None], settle_s: float
+    client: AdminClient,
+    volume: admin_pb2.Volume,
+    url: str,
+    old: str,
+    say: Callable[[str], None],
+    settle_s: float,
+    *,
+    force: bool,
 ) -> Sameness:
     """Complete a move to another store (steps 3 to 5). Returns whether `old` and `url` are the same store."""
     name = volume.name
     with closing(open_store(url, create=False)) as store:
         sameness = store_owner.compare(store, old, volume)
+        if sameness is Sameness.OTHER:  # a disk from before the move looks only there, and could delete uncopied data
+            _check_marks(client, volume, old, say, force=force)
 
         def complete(group: AdminClient) -> None:
             if sameness is Sameness.OTHER:
@@ -283,7 +305,7 @@ def _find_missing_block(client: AdminClient, volume: admin_pb2.Volume, stores: S
 def _require_free(store: ObjectStore, volume: admin_pb2.Volume, url: str) -> None:
     """Refuse a store with objects under the volume's prefixes, unless they are its own from an earlier move."""
     for prefix in store_owner.owned_prefixes(volume):
-        if not store_owner.is_owner(store, volume, prefix) and next(iter(store.list(f"{prefix}/")), None) is not None:
+        if not store_owner.is_owner(store, volume, prefix) and sharing.is_occupied(store, prefix):
             raise ClientError(
                 f"{url} holds objects below {prefix}/ that are not this volume's. Choose another bucket, prefix or directory"
             )

@@ -119,7 +119,7 @@ def take_ownership(
     for prefix, record in records.items():
         if record is not None and prefix in foreign and record.archive:
             _keep_for_backups(store, prefix, record, owner, volume)
-        if prefix in foreign:
+        if prefix in foreign or (record is None and OwnerState.SILENT in effort.value):
             marks.clear(store, prefix)
         if record is None or prefix in foreign:
             ownership.write(store, prefix, owner)
@@ -183,9 +183,6 @@ def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
         closing(open_store(url, create=False)) as store,
     ):
         was_disputed = asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
-        if was_disputed:
-            # An old disk may have logged nothing yet. The other history would then know its position, and go on deleting.
-            client.set_volume(volume.name, "{}")
         require_undisputed(client, volume, store)
     return was_disputed
 
@@ -270,9 +267,20 @@ def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> set[str]:
 
 
 def give_up(store: ObjectStore, prefix: str) -> None:
-    """Remove the ownership record below a prefix, and its marks. Raises ObjectStoreError."""
-    store.delete([ownership.record_key(prefix)])
-    marks.clear(store, prefix)
+    """Remove the ownership record below a prefix, and bar old disks of that owner from deleting. Raises ObjectStoreError."""
+    if (owner := ownership.read(store, prefix)) is not None:
+        marks.bar(store, prefix, OwnerId(owner.cluster, owner.volume))
+        store.delete([ownership.record_key(prefix)])
+
+
+def take_back(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
+    """Like `take_ownership`, for a store that this cluster may have given up. Raises ClientError and ObjectStoreError."""
+    for prefix in owned_prefixes(volume):
+        if ownership.read(store, prefix) is None:
+            marks.clear(store, prefix)
+    take_ownership(client, volume, store)
+    with suppress(Disputed):  # the leader may have seen the old marks, so let it judge again
+        require_undisputed(client, volume, store)
 
 
 def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:

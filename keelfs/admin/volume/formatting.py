@@ -29,6 +29,7 @@ from keelfs.objects.object_store import (
     ObjectStoreFull,
     store_errors,
 )
+from keelfs.objects.sharing import is_occupied
 from keelfs.objects.stores import is_local, make_store, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -50,7 +51,7 @@ def check_store(store: str, name: str) -> bool:
         with closing(open_store(store)) as object_store:
             _probe(object_store, store)
             mirror_store.require_not_mirror_store(object_store)
-            if next(iter(object_store.list(f"{name}/")), None) is not None:
+            if is_occupied(object_store, name):
                 return False
     policies.require(store, [name], say)
     return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -398,19 +398,25 @@ def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientErr
     """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
 
     After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is disputed, because
-    the other history shares its backups too.
+    the other history shares its backups too, or if the check of that fails.
     """
     from keelfs.admin.stores.store_owner import Disputed, require_undisputed, take_ownership
+    from keelfs.objects.object_store import ObjectDenied, store_errors
     from keelfs.objects.stores import open_store
 
-    try:
-        with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
+    with ExitStack() as stack:
+        try:
+            store = stack.enter_context(closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)))
             take_ownership(client, volume, store)
-            require_undisputed(client, volume, store)
-    except Disputed:
-        raise
-    except ClientError as error:
-        return error
+        except Disputed:
+            raise
+        except ClientError as error:
+            return error
+        with store_errors(f"volume {volume.name} was not destroyed, because its store failed", "Repeat the command."):
+            try:
+                require_undisputed(client, volume, store)
+            except ObjectDenied as error:  # a read-only store must not keep the volume forever
+                return error
     return None
 
 

@@ -26,6 +26,7 @@ from keelfs.objects import policies
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.purge import purge_volume
+from keelfs.objects.sharing import is_occupied
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 
@@ -77,7 +78,7 @@ def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) 
         if volume is None:
             store.probe()
             mirror_store.require_not_mirror_store(store)
-            if next(iter(store.list(f"{name}/")), None) is not None:
+            if is_occupied(store, name):
                 message = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, message)
             policies.require(parameters.store, [name], lambda text: _log.warning(text, volume=name), secret.store_variables)

@@ -84,7 +84,7 @@ def test_a_failback_copies_only_missing_blocks_and_keeps_backups_working(home: P
         assert [site.log("n1").count("Admin.SaveImage") for site in (east, west)] == [1, 2], "for the creation and the restores"
         keelfs("backup", "verify", east.store)
         keelfs("gc", east.url, "--delete")  # the switchovers have left no marks that look like those of a clone
-        assert not list((west.home / "objects").glob(f"*/shared/{'?' * 48}_0"))
+        assert list((west.home / "objects").glob(f"*/shared/*{'f' * 32}_0")), "old disks of the former owner are barred"
         keelfs("status", "--check", east.address)
         require_at_each_site(east, west, expected)
 

@@ -6,10 +6,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,27 +21,37 @@ from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.node.problems import ProblemKind
-from keelfs.admin.stores import store_owner
+from keelfs.admin.stores import mirror_copying, moving, store_owner
+from keelfs.api.async_volume import AsyncVolume
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.rate import Pace
 from keelfs.cli.commands.gc import gc
 from keelfs.cli.commands.volume import claim_volume, destroy_volume
+from keelfs.client.data import own_marks
 from keelfs.client.data.own_marks import OwnMarks
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import history
+from keelfs.core.cluster.mirror import find
 from keelfs.metaserver.data import mark_watch
 from keelfs.objects import marks, ownership, sharing
+from keelfs.objects.layout import object_key
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from keelfs.rpc.admin_client import admin
-from tests.kit.servers.disk_images import clone_disk
+from keelfs.rpc.admin_client import AdminClient, admin
+from tests.kit.servers.disk_images import add_foreign_mark, clone_disk
+from tests.kit.servers.granted import secured
+from tests.kit.servers.mirrored import create_mirror_data
 from tests.kit.servers.stream_peer import Harness, serving
-from tests.kit.waiting import until
+from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, deletable, detach, remove
 from tests.unit.metaserver.raft_nodes import grown_cluster
 
-pytestmark = [pytest.mark.usefixtures("short_grace"), pytest.mark.full]
+pytestmark = pytest.mark.usefixtures("short_grace")
 
 
 @pytest.fixture(autouse=True)
@@ -84,6 +97,16 @@ def url(site: Harness) -> str:
 
 def mark_keys(bucket: Bucket) -> list[str]:
     return [info.key for info in bucket.store.list("vol/shared/") if sharing.is_mark(info.key)]
+
+
+def newest_mark(bucket: Bucket) -> history.Position:
+    return history.decode(bytes.fromhex(max(mark_keys(bucket))[-34:-2]))
+
+
+def owner_id(bucket: Bucket) -> ownership.OwnerId:
+    owner = ownership.read(bucket.store, "vol")
+    assert owner
+    return ownership.OwnerId(owner.cluster, owner.volume)
 
 
 def chunks(bucket: Bucket) -> int:
@@ -140,6 +163,7 @@ async def test_an_old_disk_deletes_nothing_until_it_is_confirmed(bucket: Bucket,
         assert not await finding(site)
 
 
+@pytest.mark.full
 async def test_a_clone_beside_the_original_stops_both(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original") as original, server(tmp_path / "clone") as clone:
         await write(bucket, clone, 2)
@@ -151,6 +175,7 @@ async def test_a_clone_beside_the_original_stops_both(bucket: Bucket, tmp_path: 
     assert chunks(bucket) == 3
 
 
+@pytest.mark.full
 async def test_a_clone_and_its_original_that_take_turns_keep_each_others_data(bucket: Bucket, tmp_path: Path) -> None:
     for number, disk in enumerate(("clone", "original"), 2):
         async with server(tmp_path / disk) as site:
@@ -162,6 +187,7 @@ async def test_a_clone_and_its_original_that_take_turns_keep_each_others_data(bu
     assert chunks(bucket) == 3
 
 
+@pytest.mark.full
 async def test_confirming_an_unchanged_old_disk_stops_the_original(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original") as site:
         await write(bucket, site, 2)
@@ -171,6 +197,7 @@ async def test_confirming_an_unchanged_old_disk_stops_the_original(bucket: Bucke
         await until(lambda: finding(site))
 
 
+@pytest.mark.full
 async def test_an_old_disk_does_not_adopt_the_objects_of_a_later_volume_with_the_same_name(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,6 +215,7 @@ async def test_an_old_disk_does_not_adopt_the_objects_of_a_later_volume_with_the
         await require_undisputed(bucket, site)
 
 
+@pytest.mark.full
 async def test_mounts_keep_the_marks_if_the_servers_have_no_keys(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original", has_keys=False) as site, mounted(site) as mount:
         await mount.leave()
@@ -200,21 +228,21 @@ async def test_mounts_keep_the_marks_if_the_servers_have_no_keys(bucket: Bucket,
         await mount.require_undisputed()
 
 
-async def test_one_mount_at_a_time_gets_a_turn_and_so_does_the_last_that_leaves(
+@pytest.mark.full
+async def test_one_mount_at_a_time_gets_a_turn_but_none_that_leaves_must_wait(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mark_watch, "TURN_S", 3600.0)
     async with server(tmp_path / "original", has_keys=False) as site:
-        first, last = await site.peer(), await site.peer()
+        first, second = await site.peer(), await site.peer()
         assert (await first.read(offer_mark={})).mark_turn == pb.MARK_TURN_NOW
-        assert (await last.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_LATER
-        await detach(first)
-        assert (await last.read(offer_mark={})).mark_turn == pb.MARK_TURN_LATER
-        assert (await last.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_NOW
+        assert (await second.read(offer_mark={})).mark_turn == pb.MARK_TURN_LATER
+        assert (await second.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_NOW
         await require_undisputed(bucket, site)
-        assert (await last.read(offer_mark={})).mark_turn == pb.MARK_TURN_NEEDLESS
+        assert (await second.read(offer_mark={})).mark_turn == pb.MARK_TURN_NEEDLESS
 
 
+@pytest.mark.full
 async def test_a_mount_that_invents_marks_stops_nobody_else(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original", has_keys=False) as site:
         liar, innocent = await site.peer(), await site.peer()
@@ -226,6 +254,7 @@ async def test_a_mount_that_invents_marks_stops_nobody_else(bucket: Bucket, tmp_
         assert not await finding(site)
 
 
+@pytest.mark.full
 async def test_a_disputed_volume_keeps_its_backups(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with server(tmp_path / "original") as site:
         await write(bucket, site, 2)
@@ -241,6 +270,7 @@ async def test_a_disputed_volume_keeps_its_backups(bucket: Bucket, tmp_path: Pat
         await until(lambda: len(bucket.earlier()) == 1)
 
 
+@pytest.mark.full
 async def test_a_store_that_hangs_delays_no_change_and_no_stop(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -252,6 +282,7 @@ async def test_a_store_that_hangs_delays_no_change_and_no_stop(
     fault.end()
 
 
+@pytest.mark.full
 async def test_restarts_restores_and_recoveries_need_no_further_confirmation(bucket: Bucket, tmp_path: Path) -> None:
     async with server(tmp_path / "original") as site:
         await ask(site, lambda client: image_download.download(client.save_image(), tmp_path / "image"))
@@ -271,6 +302,7 @@ async def test_restarts_restores_and_recoveries_need_no_further_confirmation(buc
         await require_undisputed(bucket, site)
 
 
+@pytest.mark.full
 async def test_a_new_leader_knows_the_marks_of_the_old_one(tmp_path: Path) -> None:
     (tmp_path / "objects").mkdir()
     bucket = Bucket(tmp_path / "objects")
@@ -286,6 +318,7 @@ async def test_a_new_leader_knows_the_marks_of_the_old_one(tmp_path: Path) -> No
         await leader.server.leader_state.marks.require_undisputed(volume.id)
 
 
+@pytest.mark.full
 async def test_a_mark_stays_foreign_when_a_server_with_the_same_epoch_reaches_its_count(bucket: Bucket, tmp_path: Path) -> None:
     """That happens after a return to a snapshot of the machine's memory."""
     async with server(tmp_path / "original") as site:
@@ -297,3 +330,240 @@ async def test_a_mark_stays_foreign_when_a_server_with_the_same_epoch_reaches_it
             with pytest.raises(store_owner.Disputed):
                 await require_undisputed(bucket, site)
             await write(bucket, site, number)
+
+
+@pytest.mark.full
+async def test_an_idle_original_notices_its_clone_and_stops_it(bucket: Bucket, tmp_path: Path) -> None:
+    async with server(tmp_path / "original") as original:
+        await until(lambda: original.server.leader_state.marks._tried)
+        async with server(tmp_path / "clone") as clone:
+            await write(bucket, clone, 2)
+            await until(lambda: finding(original))
+            await until(lambda: finding(clone))
+            with pytest.raises(ClientError, match="deletes no data"):
+                await collect_garbage(clone)
+
+
+@pytest.mark.full
+async def test_a_mount_that_finds_a_clone_stops_it_without_making_a_change(bucket: Bucket, tmp_path: Path) -> None:
+    async with server(tmp_path / "original", has_keys=False) as site, mounted(site) as mount:
+        before = history.position(site.server.store, 1)
+        await add_foreign_mark(bucket.store, owner_id(bucket))
+        with pytest.raises(FsError, match="deletes no data"):
+            await mount.require_undisputed()
+        await until(lambda: history.position(site.server.store, 1) > before)
+        await mount.leave()
+        assert is_recorded(bucket, site)
+
+
+@pytest.mark.full
+async def test_no_old_disk_deletes_in_a_store_that_has_passed_to_a_mirror(bucket: Bucket, tmp_path: Path) -> None:
+    store_owner.give_up(bucket.store, "vol")
+    async with server(tmp_path / "clone", has_keys=False) as site, mounted(site) as mount:
+        with pytest.raises(FsError, match="deletes no data"):
+            await mount.require_undisputed()
+        with pytest.raises(ClientError, match="deletes no data"):
+            await collect_garbage(site)
+
+
+@pytest.mark.parametrize("take", [store_owner.take_back, partial(store_owner.take_ownership, effort=store_owner.Effort.ASKED)])
+@pytest.mark.full
+async def test_a_switchover_or_promotion_takes_such_a_store_back(bucket: Bucket, tmp_path: Path, take: Any) -> None:
+    store_owner.give_up(bucket.store, "vol")
+    async with server(tmp_path / "original", has_keys=False) as site:
+        await ask(site, lambda client: take(client, client.volume("vol"), bucket.store))
+        await require_undisputed(bucket, site)
+
+
+@pytest.mark.full
+async def test_a_dispute_behind_many_own_marks_is_answered_once(bucket: Bucket, tmp_path: Path) -> None:
+    async with server(tmp_path / "original", has_keys=False) as site:
+        own = [history.encode(history.position(site.server.store, 1))] * marks.JUDGED_MAX
+        answers = set()
+        for _ in range(2):
+            await ask(site, lambda client: client.judge_marks("vol", own))
+            answers.add((await ask(site, lambda client: client.judge_marks("vol", [b"foreign"]))).position)
+        assert len(answers - {*own}) == 1
+
+
+@pytest.mark.parametrize("command", ["delete", "destroy"])
+@pytest.mark.full
+async def test_a_command_that_removes_backups_checks_afresh(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(mark_watch, "INTERVAL_S", 3600.0)
+    async with server(tmp_path / "clone") as site:
+        await ask(site, lambda client: client.set_backups(bucket.store.url, KEY))
+        name = await back_up(site)
+
+        def run(client: AdminClient) -> object:
+            if command == "destroy":
+                return client.destroy_volume("vol", force=True)
+            return client.delete_backup(admin_pb2.Backup(volume="vol", uuid=owner_id(bucket).volume, name=name))
+
+        fault = Fault(monkeypatch, "list", "vol/shared/")
+        with pytest.raises(ClientError, match="its store fails"):
+            await ask(site, run)
+        fault.end()
+        await add_foreign_mark(bucket.store, owner_id(bucket))
+        with pytest.raises(ClientError, match="deletes no data"):
+            await ask(site, run)
+        assert name in [backup.name for backup in bucket.earlier()]
+
+
+@pytest.mark.full
+async def test_backups_expire_without_a_verdict_only_if_the_server_has_no_access(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with server(tmp_path / "original") as site:
+        await until(lambda: site.server.leader_state.marks._tried)
+        for error, may_expire in ((ObjectStoreError("down", transient=True), False), (ObjectDenied("denied"), True)):
+            monkeypatch.setattr(LocalDir, "list", Mock(side_effect=error))
+            assert await site.server.leader_state.marks.may_expire_backups(1) is may_expire
+        monkeypatch.undo()
+        shutil.rmtree(bucket.path)
+        assert await site.server.leader_state.marks.may_expire_backups(1)
+
+
+@pytest.mark.full
+async def test_a_move_to_another_store_needs_an_undisputed_volume_and_stops_earlier_disks(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    def move(client: AdminClient) -> None:
+        moving.move(client, "vol", f"file://{tmp_path}/new", lambda _: None, settle_s=0)
+
+    async with server(tmp_path / "original", has_keys=False) as site:
+        await add_foreign_mark(bucket.store, owner_id(bucket))
+        with pytest.raises(ClientError, match="deletes no data"):
+            await ask(site, move)
+        await claim(site)
+    clone_disk(tmp_path / "original", tmp_path / "before")
+    async with server(tmp_path / "original", has_keys=False) as site:
+        with pytest.raises(ClientError, match="missing or damaged"):  # the object has no checksum
+            await ask(site, move)
+    async with server(tmp_path / "before", has_keys=False) as site:
+        with pytest.raises(store_owner.Disputed):
+            await require_undisputed(bucket, site)
+
+
+@pytest.mark.full
+async def test_a_check_that_fails_destroys_nothing(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with server(tmp_path / "original", has_keys=False) as site:
+        Fault(monkeypatch, "list", "vol/shared/")
+        with pytest.raises(ClientError, match="was not destroyed"):
+            await asyncio.to_thread(destroy_volume, url(site), yes=True, force=True, admin_at=site.admin)
+        assert not (await ask(site, lambda client: client.volume("vol"))).destroyed
+
+
+@pytest.mark.full
+async def test_a_limited_grant_cannot_suppress_the_marks_or_reports_of_others(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        honest, liar = await site.mounted("honest"), await site.mounted("liar", mode=Mode.APPEND_ONLY)
+        assert (await liar.read(offer_mark={})).mark_turn == pb.MARK_TURN_NOW
+        await liar.read(judge_marks={"positions": [(await liar.read(judge_marks={})).mark_position]})
+        assert (await honest.read(offer_mark={})).mark_turn == pb.MARK_TURN_NOW
+        await honest.read(judge_marks={"positions": [b"foreign"]})
+        for positions in ([b"foreign"], []):
+            await liar.read(judge_marks={"positions": positions})
+        assert list(site.server.leader_state.marks.unconfirmed_reports())
+
+
+@pytest.mark.full
+async def test_routine_checks_do_not_delay_the_check_of_a_deletion(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with server(tmp_path / "original") as site, asyncio.TaskGroup() as group:
+        watch = site.server.leader_state.marks
+        fault = Fault(monkeypatch, "list", "vol/shared/", hangs=True)
+        for _ in range(20):
+            group.create_task(watch.require_undisputed(1, is_routine=True))
+        await fault.wait_for_hits(8)
+        group.create_task(watch.require_undisputed(1))
+        await fault.wait_for_hits(9)
+        fault.end()
+
+
+@pytest.mark.full
+async def test_a_leader_without_keys_does_not_retry_all_volumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mark_watch, "INTERVAL_S", 3600.0)
+    async with server(tmp_path / "data") as site:
+        for name in "abc":
+            await site.make_volume(name=name, store=f"file://{tmp_path}/elsewhere")
+        watch = site.server.leader_state.marks
+        for number in await watch._due(is_slow_round=True):
+            await watch._check(number)
+        assert len(await watch._due(is_slow_round=True)) == 1
+
+
+@pytest.mark.full
+async def test_a_client_leaves_the_marks_to_a_leader_that_writes_them(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mark_watch, "INTERVAL_S", 3600.0)
+    async with server(tmp_path / "original") as site:
+        watch, peer = site.server.leader_state.marks, await site.peer()
+        await watch._check(1)
+        await bucket.write(peer, 2)
+        assert (await peer.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_LATER
+        monkeypatch.setattr(LocalDir, "put", Mock(side_effect=ObjectDenied("denied")))
+        await watch._check(1)
+        assert (await peer.read(offer_mark={"leaving": True})).mark_turn == pb.MARK_TURN_NOW
+
+
+@pytest.mark.full
+async def test_a_real_client_marks_its_changes_while_it_runs_and_when_it_stops(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(own_marks, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(own_marks, "_LEAVING_S", DEADLINE_S)
+    monkeypatch.setattr(mark_watch, "TURN_S", 0.0)
+    async with server(tmp_path / "original", has_keys=False) as site:
+        await site.peer()  # an idle session, which records nothing
+        async with AsyncVolume(url(site)) as volume:
+            before = history.position(site.server.store, 1)
+            await volume.write_bytes("first", b"data")
+            await until(lambda: newest_mark(bucket) > before)
+            monkeypatch.setattr(mark_watch, "TURN_S", 3600.0)
+            await volume.write_bytes("last", b"data")
+            before = history.position(site.server.store, 1)
+        assert newest_mark(bucket) >= before
+
+
+@pytest.mark.full
+async def test_a_store_that_hangs_delays_the_end_of_a_client_only_briefly(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(own_marks, "_LEAVING_S", 0.1)
+    async with server(tmp_path / "original", has_keys=False) as site, mounted(site) as mount:
+        fault = Fault(monkeypatch, "list", "vol/shared/", hangs=True)
+        await asyncio.wait_for(mount.leave(), DEADLINE_S / 2)
+        fault.end()
+
+
+@pytest.mark.full
+async def test_a_mirror_keeps_the_data_that_a_source_on_an_old_disk_lacks(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def remove_garbage(client: AdminClient) -> int:
+        with closing(mirror_copying.MirrorCopier(client, pace=Pace(0))) as copier:
+            copier.once()
+            return copier.remove_garbage() + copier.remove_garbage(is_full=True)
+
+    for name, seconds in {"YOUNG_S": -60.0, "DELAY_S": 0.0, "FULL_DELAY_S": 0.0}.items():
+        monkeypatch.setattr(mirror_copying, name, seconds)
+    async with server(tmp_path / "original") as original, server(tmp_path / "clone", has_keys=False) as source:
+        await write(bucket, original, 2)
+        create_mirror_data(original, tmp_path / "away", address=source.admin)
+        shutil.copytree(bucket.path / "vol/chunks", tmp_path / "own/vol/chunks")
+        own = Bucket(tmp_path / "own")
+        own.store.put(object_key("vol", 1000, 0, 1), [b"garbage"])  # its number was skipped at a restart
+        await remove(peer := await source.peer(), 1)
+        for number in range(30):  # its log grows beyond the mirror's
+            await peer.create(b"%d" % number)
+        shutil.rmtree(bucket.path / "vol/chunks")
+        async with serving(tmp_path / "away", volume=False) as copy:
+            await ask(copy, lambda client: client.set_mirror_store(own.store.url, ()))
+            await until(lambda: copy.server.leader_state.follower.source_report.needs_copy or find(copy.server.store).halted)
+            assert await ask(copy, remove_garbage) == 1
+        assert chunks(own) == 2

@@ -14,7 +14,7 @@ from keelfs.objects import marks, ownership, sharing
 from keelfs.objects.layout import ObjectNames
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.marks import Marks, Verdict
-from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
+from keelfs.objects.object_store import ObjectDenied, ObjectStoreFull
 from keelfs.objects.ownership import Owner, OwnerId
 from keelfs.objects.purge import purge_volume
 
@@ -107,15 +107,22 @@ async def test_a_full_store_stops_only_a_history_that_lacks_a_mark(store: LocalD
     assert not await History(store, 2).change_and_check()
 
 
-async def test_marks_do_not_pile_up_if_they_cannot_be_deleted(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_marks_that_cannot_be_removed_stop_nothing(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(marks, "JUDGED_MAX", 2)
+    monkeypatch.setattr(store, "delete", delete := Mock(side_effect=ObjectDenied("retained")))
     history = History(store, 1)
-    monkeypatch.setattr(store, "delete", Mock(side_effect=ObjectDenied("denied")))
-    await history.change_and_check()
-    await history.change_and_check()
-    for _ in range(3):
-        with pytest.raises(ObjectDenied):
-            await history.change_and_check()
-    assert len(mark_keys(store)) == 3
+    for _ in range(7):
+        assert await history.change_and_check()
+    assert len(mark_keys(store)) == 7
+    assert len(delete.call_args.args[0]) == 2
+
+
+async def test_a_foreign_mark_is_reported_even_if_the_store_refuses_writes(
+    store: LocalDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await History(store, 1).change_and_check()
+    monkeypatch.setattr(store, "put", Mock(side_effect=ObjectDenied("denied")))
+    assert not await History(store, 2).change_and_check()
 
 
 async def test_a_foreign_mark_is_found_behind_more_marks_than_the_leader_judges(store: LocalDir) -> None:
@@ -124,8 +131,6 @@ async def test_a_foreign_mark_is_found_behind_more_marks_than_the_leader_judges(
     [key] = mark_keys(store)
     add_marks(store, key, range(marks.JUDGED_MAX), epoch=1)
     add_marks(store, key, range(1000, 1001 + marks.JUDGED_MAX), epoch=2)
-    with pytest.raises(ObjectStoreError, match="too many marks"):
-        await history.change_and_check()
     assert not await history.change_and_check()
     await history.marks.confirm(history.judge)
     assert await history.change_and_check()

@@ -367,6 +367,11 @@ async def test_only_the_service_deletes_objects_and_only_if_it_owns_the_store(sc
     assert not list(scene.store.list("vol/chunks/"))
 
 
+async def test_a_tenant_cannot_report_marks(scene: Scene) -> None:
+    peer = await scene.site.mounted("tenant")
+    assert (await peer.read(judge_marks={"positions": [b"invented"]})).errno == errno.EPERM
+
+
 async def test_the_service_deletes_nothing_while_the_store_has_another_history(scene: Scene) -> None:
     ino, server = await scene.file(scene.home), scene.site.server
     await scene.pack({ino: b"data"})

@@ -37,6 +37,7 @@ NOT_SET = {
 EXPIRES = "<Expiration><Days>30</Days></Expiration>"
 VERSIONS = "<V><Status>Enabled</Status></V>"
 OLD_VERSIONS_EXPIRE = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>"
+MARKERS_EXPIRE = "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"
 EXPIRY = 'expiry-date="Fri, 21 Dec 2040 00:00:00 GMT", rule-id="tidy"'
 
 
@@ -87,12 +88,13 @@ CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
     ),
     (rule(EXPIRES, "<Filter><Tag><Key>a</Key><Value>b</Value></Tag></Filter>"), None),
     (rule(EXPIRES, status="Disabled"), None),
-    (rule("<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"), None),
+    (rule(MARKERS_EXPIRE), None),
     (rule(transition("GLACIER")), (True, "to GLACIER after 9 days")),
     (rule(transition("GLACIER_IR")), None),
     (rule(transition("TAPE")), (False, "'TAPE'")),
     ({"versioning": VERSIONS}, (False, '"NoncurrentDays": 7')),
-    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_EXPIRE)}, None),
+    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_EXPIRE)}, (False, "keeps delete markers")),
+    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_EXPIRE + MARKERS_EXPIRE)}, None),
     ({"object-lock": "<O><Rule><DefaultRetention><Days>5</Days></DefaultRetention></Rule></O>"}, (False, "for 5 days")),
     (public("*"), (False, "everybody")),
     (public("website/*"), None),
