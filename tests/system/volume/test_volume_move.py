@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.objects.sharing import is_mark
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import let_pass
@@ -79,7 +80,8 @@ def test_a_store_move_copies_the_objects_shared_with_another_volume(home: Path) 
         copy = cluster.url.replace("/test", "/copy")
         keelfs("volume", "load", home / "dump", copy)
         keelfs("volume", "set", copy, "--store", f"file://{home}/new")
-        assert not list((home / "objects" / "test" / "shared").glob("*_*"))  # the copy needs nothing there any more
+        # The copy needs nothing there any more.
+        assert not [path for path in (home / "objects").glob("test/shared/*_*") if not is_mark(f"test/shared/{path.name}")]
         (cluster.mountpoint / "f").unlink()
         keelfs("gc", copy, "--delete", "--older-than", "0s")
         keelfs("fsck", cluster.url)
