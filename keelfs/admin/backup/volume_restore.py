@@ -146,7 +146,7 @@ def _store_with_data(
         # After a switchover, the original store belongs to a mirror. It keeps the data of these backups only after a promotion.
         if current_url and mirror_store.is_mirror_store(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
             return current_url
-        if any(store.list(f"{prefix}/{sharing.FOLDER}/")):
+        if any(not sharing.is_mark(info.key) for info in store.list(f"{prefix}/{sharing.FOLDER}/")):
             return original_url
     latest_urls = [other.about.store for other in backups_of(source.archive, settings.uuid) if isinstance(other.entry, Latest)]
     return current_url or next(filter(None, latest_urls), original_url)

@@ -255,7 +255,7 @@ def test_a_demoted_source_keeps_its_store(home: Path) -> None:
             old.server.wait()
             old.server.start()
         require_at_each_site(east, west, expected)
-        notes = [list(site.home.glob("objects/test/shared/*_*")) for site in (east, west)]
+        notes = [site.objects("*_*") & set(site.home.glob("objects/test/shared/*")) for site in (east, west)]
         assert list(map(len, notes)) == [1, 1], "a copy of the note of former backups would keep their data for ever"
 
 
