@@ -26,6 +26,7 @@ from keelfs.objects import policies
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.purge import purge_volume
+from keelfs.objects.sharing import is_occupied
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 
@@ -77,7 +78,7 @@ def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) 
         if volume is None:
             store.probe()
             mirror_store.require_not_mirror_store(store)
-            if next(iter(store.list(f"{name}/")), None) is not None:
+            if is_occupied(store, name):
                 message = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, message)
             policies.require(parameters.store, [name], lambda text: _log.warning(text, volume=name), secret.store_variables)
@@ -108,7 +109,7 @@ def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     settings = VolumeSettings.parse(volume.settings_json)
     with closing(open_store(settings.store_url, keys=secret.store_variables)) as store:
         store_owner.take_ownership(admin, volume, store)  # refused if another cluster has taken the objects over
-        store_owner.require_unforked(admin, volume, store)
+        store_owner.require_undisputed(admin, volume, store)
     admin.destroy_volume(name, force=True, begin_only=True)
     purge_volume(settings.store_url, settings.objects(name), settings.uuid, secret.store_variables)
     admin.destroy_volume(name, force=True)
