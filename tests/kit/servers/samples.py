@@ -151,6 +151,8 @@ def other_requests(target: Sample) -> dict[str, Any]:
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),
         "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),
+        "judge marks": pb.JudgeMarks(),
+        "offer a mark": pb.OfferMark(),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
         "note reads": pb.NoteReads(inodes=[target.file], atime_ns=1 << 62, used=[target.file]),
         "take deletes": pb.TakeDeletes(limit=9),

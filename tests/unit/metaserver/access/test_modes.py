@@ -32,7 +32,7 @@ APPENDS = {
     ),
     *("link from there", "link to there", "clone a file from there", "clone a tree from there", "clone to there"),
     *("append", "write at the end", "allocate numbers", "get URLs to upload", "report the store's owner"),
-    *("check a copy", "settle"),
+    *("check a copy", "settle", "judge marks", "offer a mark"),
 }
 OVERWRITES = {
     *("open to overwrite", "overwrite", "commit a hole", "unlink", "rmdir", "rename from there", "rename to there", "exchange"),
