@@ -367,13 +367,18 @@ async def test_only_the_service_deletes_objects_and_only_if_it_owns_the_store(sc
     assert not list(scene.store.list("vol/chunks/"))
 
 
+async def test_a_tenant_cannot_report_marks(scene: Scene) -> None:
+    peer = await scene.site.mounted("tenant")
+    assert (await peer.read(judge_marks={"positions": [b"invented"]})).errno == errno.EPERM
+
+
 async def test_the_service_deletes_nothing_while_the_store_has_another_history(scene: Scene) -> None:
     ino, server = await scene.file(scene.home), scene.site.server
     await scene.pack({ino: b"data"})
     ownership.write(scene.store, "vol", ownership.Owner(server.cluster_id, scene.uuid))
     await add_foreign_mark(scene.store, ownership.OwnerId(server.cluster_id, scene.uuid))
     await scene.truncate(ino, 0)
-    await until(lambda: list(server.leader_state.marks.forked()))
+    await until(lambda: list(server.leader_state.marks.disputed()))
     assert len(list(reads.pending_deletions(server.store))) == len(list(scene.store.list("vol/chunks/"))) == 1
 
 
