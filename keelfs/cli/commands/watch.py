@@ -73,7 +73,7 @@ def _path_text(volume: str, path: bytes) -> str:
 
 
 def range_as_json(reply: changelog_pb2.StatReply) -> dict[str, object]:
-    return {name: value for name, value in fields_of(reply).items() if name != "up_to_date"}
+    return {name: value for name, value in fields_of(reply).items() if name not in ("up_to_date", "owner", "owner_index")}
 
 
 def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
