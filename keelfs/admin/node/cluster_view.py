@@ -288,6 +288,8 @@ def _is_outsider(status: admin_pb2.StatusReply, of_members: Mapping[str, admin_p
 
     The address does not tell, because a member may answer at several.
     """
+    if not status.name:  # a single server
+        return False
     member = of_members.get(status.name)
     return member is None or (bool(status.evidence.refusals) and not member.evidence.refusals)
 

@@ -64,7 +64,7 @@ def move(
     """Make `url` the volume's only store. Raises ClientError; calling again resumes the move.
 
     With `force`, the move begins even if the new store is an incomplete copy, would lack the objects of backups, if objects
-    are archived, or if the old store's marks are foreign or cannot be checked.
+    are archived, or if the old store's marks cannot be checked. A disputed volume never moves.
     """
     volume = client.volume(name)
     initial_urls = store_owner.store_urls(volume)
@@ -96,6 +96,9 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
         others = [old_url for old_url in sameness if sameness[old_url] is Sameness.OTHER]
         unknown = [old_url for old_url in sameness if sameness[old_url] is Sameness.UNKNOWN]
         is_current = next(iter(sameness.values())) is Sameness.SAME
+        # The new store would not show a dispute. This comes first, because the other refusals would give harmful advice.
+        for old_url in () if is_current else others:
+            _check_marks(client, volume, old_url, say, force=force)
         if Sameness.SAME in sameness.values() or (unknown and store_owner.has_record(store, volume)):
             if not force:
                 _require_complete(client, volume, store, others, unknown)
@@ -108,8 +111,6 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
                 _require_none_archived(client.of_volume(volume.name), volume, others[0])
             policies.require(url, _prefixes(volume), say)
         if not is_current:
-            for old_url in others:  # the new store would not show a dispute
-                _check_marks(client, volume, old_url, say, force=force)
             mirror_store.require_not_mirror_store(store)
             _require_free(store, volume, url)
             store_owner.take_ownership(client, volume, store, store_owner.Effort.ASKED)
@@ -118,13 +119,13 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
 
 
 def _check_marks(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None], *, force: bool) -> None:
-    """Record the volume's position in its old store. Raises ClientError if that fails or shows a dispute, unless forced."""
+    """Record the volume's position in its old store. Raises Disputed, or unless forced, ClientError if the store fails."""
     try:
         with suppress(ObjectDenied), closing(open_store(url, create=False)) as store:  # a volume may leave a read-only store
             store_owner.require_undisputed(client, volume, store)
-    except (store_owner.Disputed, ObjectStoreError) as error:
+    except ObjectStoreError as error:
         if not force:
-            raise ClientError(f"the marks in {url} stop the move: {error}. --force moves the volume anyway") from error
+            raise ClientError(f"the marks in {url} cannot be checked: {error}. --force moves the volume anyway") from error
         say(f"warning: the move ignores the marks in {url}: {error}")
 
 

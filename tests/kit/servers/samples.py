@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any, NamedTuple
 
-from keelfs.core import keys
+from keelfs.core import codec, keys
 from keelfs.core.entry import RENAME_EXCHANGE, SetAttrValid
+from keelfs.core.model import NO_TIMERS
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site
 from tests.kit.servers.stream_peer import Peer, ino_of
@@ -163,7 +164,10 @@ def other_requests(target: Sample) -> dict[str, Any]:
 
 
 def state(site: Site) -> dict[bytes, bytes]:
-    """All of the state, except for the time and the results of requests."""
-    return {
+    """All of the state, except for the time, the positions, the timers of sessions and the results of requests."""
+    pairs = {
         key: value for key, value in site.server.store.full_scan() if key[:1] not in (keys.META, keys.POSITION, keys.RESULT)
     }
+    for key, value in site.server.store.scan(keys.SESSION):
+        pairs[key] = codec.encode_session(codec.decode_session(0, value, 0)._replace(timers=NO_TIMERS))
+    return pairs

@@ -429,13 +429,14 @@ async def test_backups_expire_without_a_verdict_only_if_the_server_has_no_access
 async def test_a_move_to_another_store_needs_an_undisputed_volume_and_stops_earlier_disks(
     bucket: Bucket, tmp_path: Path
 ) -> None:
-    def move(client: AdminClient) -> None:
-        moving.move(client, "vol", f"file://{tmp_path}/new", lambda _: None, settle_s=0)
+    def move(client: AdminClient, *, force: bool = False) -> None:
+        moving.move(client, "vol", f"file://{tmp_path}/new", lambda _: None, force=force, settle_s=0)
 
     async with server(tmp_path / "original", has_keys=False) as site:
         await add_foreign_mark(bucket.store, owner_id(bucket))
-        with pytest.raises(ClientError, match="deletes no data"):
-            await ask(site, move)
+        for force in (False, True):  # once moved, a clone could destroy the original's backups
+            with pytest.raises(ClientError, match="deletes no data"):
+                await ask(site, lambda client, force=force: move(client, force=force))
         await claim(site)
     clone_disk(tmp_path / "original", tmp_path / "before")
     async with server(tmp_path / "original", has_keys=False) as site:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,7 +23,9 @@ from keelfs.dashboard import advice
 from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE, STARTING
 from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.rpc.admin_client import admin
 from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admin_of
+from tests.kit.servers.stream_peer import serving
 
 OTHER_DISK = "n2 at h:201 does not have this member's data"
 
@@ -350,3 +354,9 @@ def test_the_last_verdict_of_a_mirror_that_has_fallen_silent_no_longer_counts() 
 )
 def test_a_mirror_reports_its_problems_but_no_short_interruption(state: dict[str, Any], reported: tuple[str, str]) -> None:
     assert own_verdict.for_source(view_of(replace(three_nodes(), **state))) == reported
+
+
+async def test_a_single_server_is_no_outsider_of_its_own_cluster(tmp_path: Path) -> None:
+    async with serving(tmp_path) as site:
+        view = await asyncio.to_thread(query_group, [site.admin], admin)
+    assert (len(view.nodes), view.outsiders) == (1, {})

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from keelfs.admin.backup.later_revocations import includes
-from keelfs.admin.node import groups, revoking
+from keelfs.admin.node import groups, objections, revoking
 from keelfs.cli.commands import grant as commands
 from keelfs.cli.commands.cluster import members
 from keelfs.core import entry as ops
@@ -77,6 +77,7 @@ def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
     client.missing_copies = lambda: Mock(backups=client.remove_member.called, mirrors=[])
     monkeypatch.setattr(members, "cluster_client", lambda *_: nullcontext(client))
     monkeypatch.setattr(groups, "groups_with_member", lambda *_: {})
+    monkeypatch.setattr(objections, "require", Mock())
     monkeypatch.setattr(revoking, "COPY_TIMEOUT_S", 0)
     members.remove("n3")
     assert ("the node's grant is in effect, but not backed up yet" in capsys.readouterr().err) == has_grant
