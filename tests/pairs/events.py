@@ -17,6 +17,7 @@ import pytest
 
 from keelfs.admin.backup.source import open_store_archive
 from keelfs.metaserver.backup import audit
+from keelfs.rpc.changes import Refusal
 from tests.kit.real import failing_apply
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.held_mounts import Held
@@ -88,6 +89,7 @@ def another_raft_group(stage: Stage) -> list[Path]:
     with stage.cluster.admin() as client:
         other = 1 if client.volume(VOLUME).group == 2 else 2
     stage.run("volume", "move", stage.cluster.url, "--group", other)
+    stage.refusals.add(Refusal.MOVED)
     return []
 
 
@@ -170,6 +172,7 @@ def restored_cluster(stage: Stage) -> list[Path]:
         for group in client.each_group().values():
             group.flush_backups()
     cluster.lose()
+    stage.refusals.add(Refusal.TRIMMED)
     with open_store_archive(store, "", None) as backups, replaced_writers(backups.archive, range(1, cluster.groups + 1)):
         with _owned_by_service_user(cluster.data()):
             stage.run("backup", "restore", store, "--data", cluster.data())

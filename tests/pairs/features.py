@@ -43,7 +43,7 @@ from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, become, refusal_to
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
-from tests.pairs import lifecycle
+from tests.pairs import changelog, lifecycle
 from tests.pairs.place import Check, Place
 
 Feature = Callable[[Place], Check]
@@ -958,6 +958,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     python_api,
     grpc_calls,
     large_blocks,
+    changelog.reader,
     move,
     # The next features prevent directory leases: the quotas permanently, and the others for 20 s.
     restore,

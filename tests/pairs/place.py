@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 import pytest
 
 from keelfs import Volume
+from keelfs.rpc.changes import Refusal
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.gateways import Gateway, Keys
 from tests.kit.stores.lake import Lake
@@ -61,6 +62,7 @@ class Stage:
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
         self._numbers = itertools.count(1)
         self.due_when_closed: list[bytes] = []  # directories whose files a policy skips only because they are open
+        self.refusals: set[Refusal] = set()  # those that events have given readers of the changelog a reason for
         self.held = contextlib.ExitStack()  # closed before the mounts stop
         self._servers = contextlib.ExitStack()  # closed after the mounts stop
 

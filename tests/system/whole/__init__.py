@@ -8,6 +8,7 @@
 | `world.py` | the cluster, its mirror and its mounts |
 | `model.py`, `tree.py` | the expected state of the mounts; how trees are read and compared |
 | `listed_backups.py` | checks after each step that every listed backup is complete |
+| `readers.py`, `trimming.py` | the readers of the changelog; how servers are made to trim it |
 | `submounts.py` | the file systems that are mounted on directories of the volumes |
 | `run.py`, `defects.py` | runs a plan; the planted defects that a run must find |
 """

@@ -7,6 +7,7 @@ Raft group, and the mounts without takeover.
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from typing import Any, Final
 
 from jepsen import defects
@@ -80,6 +81,23 @@ def keeps_one_more() -> None:
     defects.patch(series, _Newest=lambda keep: original(keep + 1))
 
 
+def resumes_late() -> None:
+    """A reader that has stopped within an entry continues with the next entry."""
+    from keelfs.metaserver.changelog import places
+
+    original = places.locate
+
+    defects.patch(places, locate=lambda log, cursor: original(log, cursor if cursor.record else cursor._replace(item=0)))
+
+
+def resumes_in_any_history() -> None:
+    """A cursor is only a count, so a reader that has seen lost changes continues in the new history."""
+    from keelfs.core.cluster.history import Standing
+    from keelfs.metaserver.admin import change_reader
+
+    defects.patch(change_reader, history=SimpleNamespace(compare=lambda txn, position: Standing.KNOWN))
+
+
 OWN: Final = {
     "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
     "moves-lose-times": (SERVER, moves_lose_times),
@@ -88,6 +106,8 @@ OWN: Final = {
     "ignores-clock-jumps": (SERVER, ignores_clock_jumps),
     "ignores-reads": (SERVER, ignores_reads),
     "keeps-one-more": (SERVER, keeps_one_more),
+    "resumes-late": (SERVER, resumes_late),
+    "resumes-in-any-history": (SERVER, resumes_in_any_history),
 }
 DEFECTS: Final = OWN | {name: (defect.where, defect.patch) for name, defect in defects.DEFECTS.items()}
 

@@ -66,6 +66,10 @@ class Run:
         """Return the total of the summary line with this title."""
         return self._world.model.tally[title].total()
 
+    def counts(self, title: str) -> Counter[str]:
+        """Return the parts of the summary line with this title."""
+        return self._world.model.tally[title]
+
     def summary(self) -> list[str]:
         """Return lines that report how many files policies removed, after which events, and why the other files were kept."""
         tally = self._world.model.tally

@@ -51,6 +51,7 @@ class Step:
         self.world, self.model = world, world.model
         self.number, self.mount, self.top = number, mount, world.home / mount
         self.rng = Random(f"{seed} {number}")
+        self.readers_rng = Random(f"{seed} {number} readers")  # how often readers draw depends on the real system
         self.log = log
         self.is_disturbed = is_disturbed
         self.areas: Sequence[Place] = AREAS  # those that `top` shows

@@ -12,13 +12,25 @@ from tests.kit.budget import Budget
 from tests.system.whole import defects, plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, checks, classes, commands, files, policies, rotation, sites, upkeep
+from tests.system.whole.verbs import (
+    backups,
+    changelog,
+    checks,
+    classes,
+    commands,
+    faults,
+    files,
+    policies,
+    rotation,
+    sites,
+    upkeep,
+)
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
 
 def test_each_fast_action_of_the_system_test_agrees_with_the_model(home: Path) -> None:
-    left_out = AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
+    left_out = AT_THE_END + backups.SLOW + changelog.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
     run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
     until_expiry = itertools.takewhile(lambda _: not run.count("expired by"), in_order(*[policies.expire] * 10))
     run.play(itertools.chain(plan.each_once(verbs, 1, run.used), until_expiry))
@@ -59,6 +71,16 @@ def test_either_site_alone_has_everything_after_switchovers(home: Path) -> None:
     acts = upkeep.move_volume, *sites.SLOW, upkeep.collect_garbage, backups.back_up, backups.restore_backup, policies.expire
     (run := Run(home, seed=3)).play(in_order(*acts))
     assert run.used[sites.switch_over_and_back.__name__]
+
+
+@pytest.mark.full
+def test_readers_rebuild_the_volumes_after_failovers_moves_and_trimming(home: Path) -> None:
+    work = files.burst, files.rename, commands.clone, changelog.read_changes, changelog.compare_readers
+    events = faults.kill_leader, *changelog.SLOW
+    (run := Run(home, seed=1, watches_backups=False)).play(in_order(*[act for event in events for act in (*work, event)]))
+    counts = run.counts("readers")
+    expected = ("restarts within an entry", "streams that stayed open", "refused as trimmed")
+    assert all(counts[what] for what in expected), counts
 
 
 @pytest.mark.full
@@ -116,6 +138,8 @@ FINDINGS = {
     "ignores-clock-jumps": ([policies.expire_around_clock_jump], "had a reason to stay: .*(by the clock|by a jump)"),
     "ignores-reads": ([policies.expire_unread], "had a reason to stay: .*'read'"),
     "keeps-one-more": ([policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
+    "resumes-late": ([files.burst, changelog.read_changes, changelog.compare_readers], "the reader of .*rebuilt tree"),
+    "resumes-in-any-history": ([backups.recover_from_old_node], "has seen lost changes, but is not refused"),
 }
 
 

@@ -33,10 +33,11 @@ from tests.kit.real.timeline_writers import replaced_writers
 from tests.kit.real.zygote import INHERITED_PATCH
 from tests.kit.stores.class_server import bucket_with_classes
 from tests.kit.waiting import wait_for
-from tests.system.whole import defects
+from tests.system.whole import defects, trimming
 from tests.system.whole.clocks import ServerClocks
 from tests.system.whole.listed_backups import ListedBackups
 from tests.system.whole.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
+from tests.system.whole.readers import Reader
 from tests.system.whole.submounts import Submounts
 from tests.system.whole.tree import JUNCTION
 
@@ -78,10 +79,12 @@ class World:
         self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
+        self.readers: list[Reader] = []
         self._stack.callback(self.model.ages.close)
         self.clocks = ServerClocks(home / "clocks")
         for server in (*self.cluster.nodes.values(), self.mirror.server):
             server.env.update(self.clocks.env)
+            server.env[INHERITED_PATCH] += f" {trimming.__name__}"
             if has_few_watches:
                 server.env[INHERITED_PATCH] += f" {few_watches.__name__}"
         suspensions.prepare(self.cluster)
@@ -104,6 +107,7 @@ class World:
         if self.key_file:
             keelfs("volume", "key", "create", self.key_file)
         self._start_volumes()
+        self._start_readers()
         shutil.copytree(self.cluster.plan.certs, self.mirror.plan.certs)
         make_node(self.mirror.plan.certs, self.mirror.plan.nodes[0].name, ["127.0.0.1"])
         self._start_mirror()
@@ -127,6 +131,13 @@ class World:
         cluster.keelfs("format", cluster.url_of(second), "--store", self._bucket or cluster.store, *options)
         cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
 
+    def _start_readers(self) -> None:
+        """Create a reader for each volume and one for a directory, while the volumes are empty."""
+        with self.cluster.admin() as client:
+            for place in (*VOLUMES.values(), AREAS[0]):
+                cursor = client.changelog_stat(volume_of(place)).cursor
+                self.readers.append(Reader(place, cursor, self.cluster.plan.client_tls))
+
     def _start_mirror(self) -> None:
         mirror, plan = self.mirror, self.mirror.plan
         [node] = plan.nodes
@@ -142,6 +153,8 @@ class World:
     def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
         with self._stack, self.mirror, self.cluster:
             self.abort_mounts()
+            for reader in self.readers:
+                reader.close()
             for submounts in self.submounts.values():
                 submounts.close()
             for file in self.model.open_files:

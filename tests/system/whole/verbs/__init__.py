@@ -12,6 +12,7 @@
 
 from tests.system.whole.verbs import (
     backups,
+    changelog,
     checks,
     classes,
     commands,
@@ -26,6 +27,7 @@ from tests.system.whole.verbs import (
 
 __all__ = [
     "backups",
+    "changelog",
     "checks",
     "classes",
     "commands",

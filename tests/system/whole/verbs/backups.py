@@ -20,7 +20,7 @@ from tests.system.whole.model import AREAS, VOLUMES, Backup, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Step
 from tests.system.whole.tree import build, require_equal
-from tests.system.whole.verbs import checks, files
+from tests.system.whole.verbs import changelog, checks, files
 from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 _BACKUPS_MAX: Final = 4
@@ -92,6 +92,7 @@ def lose_servers(step: Step) -> None:
     world = step.world
     tokens = SuspendedTokens(world.cluster, world.cluster.url)
     world.sync(MOUNTS)
+    changelog.compare(step)
     world.await_archive()
     world.lose_servers()
     if step.pick([True, False]):
@@ -104,6 +105,7 @@ def lose_servers(step: Step) -> None:
         world.lose_servers()
     world.rebuild(_restore(step))
     assert (refused := tokens.refused()) == {"saved"}, f"the restored cluster refuses these tokens: {refused}"
+    changelog.check_restore(step)
     checks.compare_warm_mounts(step)
 
 
@@ -121,7 +123,7 @@ def restore_earlier_state(step: Step) -> None:
 
     if step.model.has_future_log:  # `--until` would stop at the jump. A restored cluster starts a new log
         lose_servers(step)
-    _go_back(step, mark)
+    _go_back(step, mark, keeps_changelog=False)
 
 
 @verb(Kind.ALONE, weight=0.25)
@@ -141,7 +143,7 @@ def recover_from_old_node(step: Step) -> None:
         step.command("cluster", "recover", "--data", cluster.data(node), "--yes-i-accept-data-loss")
         world.rebuild(node, takes_ownership=True)
 
-    _go_back(step, mark)
+    _go_back(step, mark, keeps_changelog=True)
 
 
 def _restore(step: Step, *options: str) -> str:
@@ -179,7 +181,7 @@ def _lacks_only_data(stderr: str) -> bool:
     return bool(problems) and all("the store lacks data" in problem for problem in problems)
 
 
-def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
+def _go_back(step: Step, mark: Callable[[], Callable[[], None]], *, keeps_changelog: bool) -> None:
     """Roll the cluster back to an earlier state, losing changes that are already in the backups.
 
     `mark` records the current state, and returns a function that rolls back to it. A rollback does not guarantee data that was
@@ -201,10 +203,12 @@ def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
     write("kept", "rewritten")
     for volume in VOLUMES:
         _back_up(step, volume)
+    readers = changelog.Rollback(step)
     trees, roll_back = {place: model.tree(place) for place in places}, mark()
     write("rewritten", "lost")
     _back_up(step, step.pick(list(VOLUMES)))
     write("lost", "last")
+    readers.read_doomed_changes()
     final_trees = {volume: model.tree(top) for volume, top in VOLUMES.items()}
     with _surviving_writers(step, [place / "rewritten" for place in places]):
         world.await_archive()
@@ -217,6 +221,7 @@ def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
     final_backups = sorted((backup.volume, backup.name) for backup in added if backup.ends_timeline)
     assert [volume for volume, _ in final_backups] == sorted(VOLUMES), f"the lost changes are listed as {final_backups}"
     model.backups += [Backup(name, volume, final_trees[volume]) for volume, name in final_backups]
+    readers.check(has_changelog=keeps_changelog)
     checks.compare_warm_mounts(step)
     _compare_copy(step, step.pick(model.backups[-len(VOLUMES) - 1 :]))
 

@@ -18,7 +18,7 @@ from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, VOLUMES
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
-from tests.system.whole.verbs import checks, files
+from tests.system.whole.verbs import changelog, checks, files
 from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 
@@ -35,12 +35,15 @@ def switch_over_and_back(step: Step) -> None:
     for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
         area, limit = step.pick(AREAS), step.rng.randint(100, 999) << 30
         step.command("quota", "set", _url_at(old, step, world.url(area)), "--bytes", f"{limit}B", is_logged=False)
+        changelog.compare(step, old)
+        changelog.stay(step, step.rng.sample(world.readers, len(world.readers) - 1))
         _work(step)
         _switch(step, old, new)
         os.utime(proxied)  # a mirror has no proxies, so this mount has to find the leader
         _work(step)
         world.close_files(step.model.open_files)  # the sessions may expire while their site is down
         world.sync(MOUNTS)
+        changelog.compare(step, new)
         await_copy(new, old)
         quotas = []
         for site, lost in ((old, new), (new, old)):

@@ -28,6 +28,8 @@ def compact(step: Step) -> None:
 def move_volume(step: Step) -> None:
     groups, volume = step.model.groups, step.pick(list(VOLUMES))
     groups[volume] = step.pick([group for group in GROUPS if group != groups[volume]])
+    for reader in step.world.readers:
+        reader.moves += reader.volume == volume
     step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], done="already")
     step.model.ages.record_event("a move to another Raft group", volume)
 

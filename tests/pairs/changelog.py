@@ -1,0 +1,44 @@
+"""A reader of the changelog as a feature of the pair tests."""
+
+from __future__ import annotations
+
+import os
+from pathlib import PurePosixPath
+
+from keelfs.rpc.changes import Changes, Refusal, WatchRefused
+from tests.kit.real.cluster import VOLUME
+from tests.kit.real.rebuilt_tree import RebuiltTree
+from tests.pairs.place import Check, Place
+
+
+def reader(place: Place) -> Check:
+    """A reader of the place rebuilds its tree from the changes. Each check restarts it from its cursor."""
+    path = str(PurePosixPath("/", place.stage.directory, place.name))
+    tree, cursor = RebuiltTree(path), None
+
+    def catch_up() -> None:
+        nonlocal cursor
+        with place.stage.cluster.admin() as client:
+            changes = Changes(client, volume=VOLUME, path=os.fsencode(path), after=cursor, done=True, once=True)
+            for change in changes:
+                tree.apply(change)
+            cursor = changes.cursor
+
+    def check(place: Place) -> None:
+        nonlocal cursor
+        (place.here / "told").touch()
+        try:
+            catch_up()
+        except WatchRefused as refusal:
+            if refusal.reason not in place.stage.refusals:
+                raise
+            tree.forget()
+            cursor = refusal.cursor
+            catch_up()
+        tree.compare(place.there)
+        (place.here / "told").unlink()
+
+    catch_up()
+    tree.forget()
+    tree.compare(place.there)
+    return check
