@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import PurePosixPath
 
-from keelfs.rpc.changes import Changes, Refusal, WatchRefused
+from keelfs.rpc.changes import Changes, WatchRefused
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.rebuilt_tree import RebuiltTree
 from tests.pairs.place import Check, Place
