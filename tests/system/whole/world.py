@@ -24,6 +24,7 @@ from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
 from keelfs.metaserver.groups.addresses import shifted
+from keelfs.rpc.changes import Changes
 from keelfs.tls.certificates import make_node
 from tests.kit.needs import require
 from tests.kit.real import few_watches, suspensions
@@ -133,10 +134,9 @@ class World:
 
     def _start_readers(self) -> None:
         """Create a reader for each volume and one for a directory, while the volumes are empty."""
-        with self.cluster.admin() as client:
-            for place in (*VOLUMES.values(), AREAS[0]):
-                cursor = client.changelog_stat(volume_of(place)).cursor
-                self.readers.append(Reader(place, cursor, self.cluster.plan.client_tls))
+        for place in (*VOLUMES.values(), AREAS[0]):
+            with self.cluster.admin() as client, Changes(client, volume=volume_of(place)) as changes:
+                self.readers.append(Reader(place, changes.start(), self.cluster.plan.client_tls))
 
     def _start_mirror(self) -> None:
         mirror, plan = self.mirror, self.mirror.plan

@@ -45,7 +45,8 @@ def _connect(step: Step, reader: Reader, site: Cluster | None = None, *, once: b
     """Restart a reader at a random node of `site`, or of either site."""
     rng = step.readers_rng
     site = site or rng.choice([step.world.cluster, step.world.cluster, step.world.mirror])
-    addresses = [shifted(node.admin, 1, step.model.groups[reader.volume]) for node in site.plan.nodes]
+    group = rng.choice([GROUPS[0], step.model.groups[reader.volume]])  # the first one refers the reader
+    addresses = [shifted(node.admin, 1, group) for node in site.plan.nodes]
     rng.shuffle(addresses)
     reader.connect(addresses, once=rng.choice([True, False]) if once is None else once)
 
