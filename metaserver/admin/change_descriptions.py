@@ -211,6 +211,8 @@ class Describer:
             return change.op == "clone"
         if op.flags & RENAME_WHITEOUT:
             return True
+        if below not in (*trail.through, *new_trail.through):
+            below = 0  # the watched directory itself moves, and the reader has kept it unless it was removed
         was_known = _is_known(text_names.read(change, "path"), trail, below)
         is_known = _is_known(text_names.read(change, "new_path"), new_trail, below)
         return was_known != is_known if op.flags & RENAME_EXCHANGE else is_known and not was_known

@@ -440,6 +440,24 @@ async def test_a_change_says_when_it_brings_names_that_are_not_listed(tmp_path):
         assert [change.rescan for change in stream.changes] == [True, False, True, False, True]
 
 
+@pytest.mark.parametrize("path", ["p", "p/d"])
+async def test_a_watched_directory_that_comes_back_from_the_trash_must_be_rescanned(tmp_path, path):
+    async with serving(tmp_path, volume=False) as site:
+        await site.make_volume(trash_days=1)
+        peer = await site.peer()
+        await mkdir(peer, "d", await mkdir(peer, "p"))
+        cursor = (await read(site, path=path)).cursor
+        await rename(peer, "p", "q")
+        directory, label = (await serve(site, ops.RemoveTree(peer.root, b"q", False, ROOT))).arrivals[-1]
+        assert not (await peer.change(rename=pb.Rename(parent=directory.ino, name=label, parent2=peer.root, name2=b"p"))).errno
+        changes = (await read(site, path=path, cursor=cursor)).changes
+        assert [(change.op, change.rescan) for change in changes] == [
+            ("rename", False),
+            ("remove_tree", False),
+            ("rename", True),
+        ]
+
+
 async def test_a_node_that_has_forgotten_old_paths_refuses_to_filter_by_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(path_history, "FACTS_MAX", 2)
     async with serving(tmp_path) as site:
