@@ -149,10 +149,10 @@ class AdminClient(FileCalls, AccessCalls):
         for channel in (*self._old_channels, *self._channels.values()):
             channel.close()
 
-    def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False) -> AdminClient:
+    def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False, timeout_s: float = 0.0) -> AdminClient:
         """Return a new client for another cluster or Raft group, with the same certificate."""
         files = self._access.tls.files if self._access.tls else None
-        return AdminClient(addresses, self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
+        return AdminClient(addresses, timeout_s or self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
 
     # Raft groups. The clients that these methods return are closed with this one.
 
@@ -329,6 +329,11 @@ class AdminClient(FileCalls, AccessCalls):
     def kept_for_backups(self, volume: str) -> int:
         """Return the slice number below which the volume must not delete slices, because listed backups may need them."""
         return int(self._call("KeptForBackups", admin_pb2.KeptForBackupsRequest(volume=volume), reads=True).slices_below)
+
+    def judge_marks(self, volume: str, positions: Sequence[bytes]) -> admin_pb2.JudgeMarksReply:
+        request = admin_pb2.JudgeMarksRequest(volume=volume, positions=positions)
+        reply: admin_pb2.JudgeMarksReply = self._call("JudgeMarks", request, reads=True)
+        return reply
 
     def kept_data(self, volume: str) -> admin_pb2.KeptDataReply:
         """Return the reasons for which removed data of the volume is still in its store."""
@@ -825,7 +830,9 @@ class AdminClient(FileCalls, AccessCalls):
             timeout = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(timeout, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
-            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
+            return _NotHere(
+                ClientError(f"the server at {node} does not know this call; upgrade the servers", errno=_errno.ENOSYS), None
+            )
         if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
             addresses = _resolve_wildcards(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
             return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), addresses), None)

@@ -26,6 +26,7 @@ from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.audit import Audits
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
+from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.held_deletions import HeldDeletions
@@ -46,7 +47,6 @@ from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.raft.errors import ReplicationError
 
 _ENTRIES_IN_PROGRESS: Final = 4
-_MIRRORS_INTERVAL_S: Final = 1.0
 
 
 class LeaderState(ElectedState, WriteConditions):
@@ -68,9 +68,18 @@ class LeaderState(ElectedState, WriteConditions):
             else None
         )
         self.archiver: Final = Archiver(resources)
-        self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
+        self.marks: Final = MarkWatch(resources, sessions)
+        self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases, self.marks)
         self.background = BackgroundWork(
-            resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission, self.followed_by
+            resources,
+            tables,
+            writes,
+            self.stores,
+            self.marks,
+            self.volume_backups,
+            self,
+            self.leasing.admission,
+            self.followed_by,
         )
         self._serve_as(self._leader_role())
         self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)
@@ -173,12 +182,13 @@ class LeaderState(ElectedState, WriteConditions):
         tasks.start("catalog", self.catalog.run)
         self.moving.start()
         tasks.start("backup of the log", self.archiver.run)
+        tasks.start("lag of backups", partial(self.archiver.note_lags, self.writes))
         tasks.start("bases of backups", self.archiver.renew_bases)
         tasks.start("audits of backups", self.audits.run)
         tasks.start("earlier backups", self.volume_backups.run)
         tasks.start("rehearsals", self.rehearsals.run)
         tasks.start("held deletions", self.held_deletions.run)
-        tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.update_lapsed)
+        tasks.start("mirrors", self.followed_by.run)
         if self.predecessor is not None:
             tasks.start("predecessor", self.predecessor.run)
             tasks.start("other mirrors", Siblings(self._resources).run)

@@ -12,6 +12,7 @@ from tests.kit.servers.stream_peer import channel, serving
 from tests.kit.waiting import until
 
 DEADLINE_S = 60.0
+EAST, WEST = "file:///tmp/nowhere", "file:///tmp/west"
 
 
 @contextlib.asynccontextmanager
@@ -87,3 +88,22 @@ async def promote(copy, **fields):
         reply = await stub.Promote(changelog_pb2.PromoteRequest(**fields))
     await until(lambda: not copy.server.leader_state.is_mirror)
     return reply
+
+
+async def report_copied(copy, store=WEST, only=(), **report):
+    """Give a mirror its store, and report as its copying process would."""
+    await until(lambda: copy.server.leader_state.is_mirror and not copy.server.leader_state.follower.source_report.trouble)
+    copying, position = copy.server.leader_state.copying, mirror.find(copy.server.store)
+    if position.store is None:
+        await copying.set_store(store, only)
+    await copying.report(
+        changelog_pb2.CopyReport(**{"store": store, "data_index": position.index, "data_ns": position.now_ns} | report)
+    )
+
+
+async def hand_over(source, copy, store=EAST, mirrors=1):
+    await until(
+        lambda: sum(known_mirror.has_reported for known_mirror in source.server.leader_state.followed_by.statuses()) == mirrors
+    )
+    async with mirror_stub(source) as stub:
+        await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))

@@ -27,11 +27,10 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.rpc.changes import BEGINNING, Changes, Refusal, WatchRefused
 from tests.kit.servers.granted import secured
-from tests.kit.servers.mirrored import create_mirror_data, equal, promote, sites
+from tests.kit.servers.mirrored import EAST, WEST, create_mirror_data, equal, hand_over, promote, report_copied, sites
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.feed_reader import DEADLINE_S, feed
-from tests.unit.metaserver.mirror.test_hand_over import EAST, WEST, hand_over, report_copied
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.full]
 
