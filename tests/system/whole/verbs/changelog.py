@@ -30,6 +30,7 @@ from tests.system.whole.plan import Kind, verb
 from tests.system.whole.readers import Reader, count_of
 from tests.system.whole.step import ROOT, Step
 from tests.system.whole.tree import JUNCTION
+from tests.system.whole.verbs import upkeep
 from tests.system.whole.world import GROUPS, MOUNTS, RECOVERY_S
 
 #: How many changes a reader takes before it is restarted.
@@ -157,15 +158,14 @@ def _skip_if_refused(step: Step, reader: Reader, reason: Refusal) -> bool:
 @verb(Kind.ALONE, weight=0.7)
 def move_between_changes(step: Step) -> None:
     """Move a volume whose readers have caught up. They miss no name, so they keep their trees even if they are refused."""
-    world, groups, volume = step.world, step.model.groups, step.pick(list(VOLUMES))
+    world = step.world
     compare(step)
-    groups[volume] = step.pick([group for group in GROUPS if group != groups[volume]])
-    step.command("volume", "move", world.cluster.url_of(volume), "--group", groups[volume])
-    step.model.ages.record_event("a move to another Raft group", volume)
+    upkeep.move_volume(step)
     _work(step, "moved")
     await_copy(world.cluster, world.mirror)
     for reader in world.readers:
-        if reader.volume == volume:
+        if reader.moves:
+            reader.moves = 0
             _skip_if_refused(step, reader, Refusal.MOVED)
     compare(step)
 
