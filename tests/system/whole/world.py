@@ -83,6 +83,7 @@ class World:
         self.readers: list[Reader] = []
         self._stack.callback(self.model.ages.close)
         self.clocks = ServerClocks(home / "clocks")
+        self.cluster.env.update(self.clocks.command_env)
         for server in (*self.cluster.nodes.values(), self.mirror.server):
             server.env.update(self.clocks.env)
             server.env[INHERITED_PATCH] += f" {trimming.__name__}"
