@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -217,6 +217,9 @@ _PriceOption = Annotated[
 ]
 
 
+_FORCED = "changes the store even if files or backups would then lack data, or are archived"
+
+
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
@@ -268,7 +271,7 @@ def set_volume(
     with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
         if store and not force and VolumeSettings.parse((current := client.volume(name)).settings_json).store_url != store:
-            objections.require(client, lambda view: objections.to_store_move(view, current.group, name))
+            objections.require(client, lambda view: objections.to_store_move(view, current.group, name), force_also=_FORCED)
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
@@ -370,7 +373,8 @@ def move_volume(
         else:
             status = client.move_status(name)
             if not force and group not in (status.group, relocation.destination(status)):
-                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group))
+                also = "moves the volume even if a mirror then loses it"
+                objections.require(client, lambda view: objections.to_volume_move(view, status.group, group), force_also=also)
             relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
     note = ""
     if is_needless:
@@ -397,20 +401,26 @@ def claim_volume(
 def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
     """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
 
-    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is forked, because
-    the other history shares its backups too.
+    After such an error, the objects must not be deleted with the volume. Raises ClientError if the volume is disputed, because
+    the other history shares its backups too, or if the check of that fails.
     """
-    from keelfs.admin.stores.store_owner import Forked, require_unforked, take_ownership
+    from keelfs.admin.stores.store_owner import Disputed, require_undisputed, take_ownership
+    from keelfs.objects.object_store import ObjectDenied, store_errors
     from keelfs.objects.stores import open_store
 
-    try:
-        with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
+    with ExitStack() as stack:
+        try:
+            store = stack.enter_context(closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)))
             take_ownership(client, volume, store)
-            require_unforked(client, volume, store)
-    except Forked:
-        raise
-    except ClientError as error:
-        return error
+        except Disputed:
+            raise
+        except ClientError as error:
+            return error
+        with store_errors(f"volume {volume.name} was not destroyed, because its store failed", "Repeat the command."):
+            try:
+                require_undisputed(client, volume, store)
+            except ObjectDenied as error:  # a read-only store must not keep the volume forever
+                return error
     return None
 
 
