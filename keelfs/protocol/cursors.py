@@ -1,7 +1,7 @@
 """The cursor of a changelog reader, and the errors that end a watch (docs/internals/decisions/0107-cursors.md).
 
     version u8 | epoch u64 | request u32 | count, item, volume, directory, moves, index | digest 8, if index
-    | for each earlier epoch: tag u32, count | CRC u16
+    | found, if the version's top bit is set | for each earlier epoch: tag u32, count | CRC u16
 
 Numbers without a size are varints, and the whole is written in base64url. Readers treat a cursor as opaque.
 """
@@ -29,6 +29,7 @@ CURSOR_KEY: Final = "keelfs-cursor"
 NODES_KEY: Final = "keelfs-nodes"
 
 _VERSION: Final = 1
+_HAS_FOUND: Final = 0x80
 _HEAD: Final = struct.Struct(">BQI")
 _TAG: Final = struct.Struct(">I")
 _CRC_BYTES: Final = 2
@@ -54,6 +55,8 @@ class Cursor(NamedTuple):
     - `request`: a checksum of the names by which the reader has asked for them.
     - `moves`: how often the volume had moved to another Raft group.
     - `earlier`: the epochs before that of `position`, the newest first.
+    - `found`: the count at which the watch has found its directory, until the reader is past it. Removals up to there were
+      undone, and do not end the watch.
     """
 
     position: Position = START
@@ -65,6 +68,7 @@ class Cursor(NamedTuple):
     request: int = 0
     moves: int = 0
     earlier: tuple[EpochEnd, ...] = ()
+    found: int = 0
 
 
 class Refusal(enum.StrEnum):
@@ -76,6 +80,7 @@ class Refusal(enum.StrEnum):
     REMOVED = "removed"
     BAD_CURSOR = "bad-cursor"
     REPLACED = "replaced"
+    HALTED = "halted"
     DAMAGED = "damaged"
     NO_CHANGELOG = "no-changelog"
     TOO_MANY_READERS = "too-many-readers"
@@ -113,11 +118,13 @@ def _checksum(data: bytes) -> int:
 
 
 def encode(cursor: Cursor) -> str:
-    raw = bytearray(_HEAD.pack(_VERSION, cursor.position.epoch, cursor.request))
+    raw = bytearray(_HEAD.pack(_VERSION | (_HAS_FOUND if cursor.found else 0), cursor.position.epoch, cursor.request))
     for number in (cursor.position.count, cursor.item, cursor.volume, cursor.directory, cursor.moves, cursor.record):
         _put_number(raw, number)
     if cursor.record:
         raw += cursor.digest[:DIGEST_BYTES]
+    if cursor.found:
+        _put_number(raw, cursor.found)
     for end in cursor.earlier:
         raw += _TAG.pack(end.tag)
         _put_number(raw, end.last)
@@ -143,16 +150,17 @@ def _decode(text: str) -> Cursor:
     body = raw[:-_CRC_BYTES]
     stream = io.BytesIO(body)
     version, epoch, request = _HEAD.unpack(stream.read(_HEAD.size))
-    if version != _VERSION or _checksum(body) != int.from_bytes(raw[-_CRC_BYTES:]):
+    if version & ~_HAS_FOUND != _VERSION or _checksum(body) != int.from_bytes(raw[-_CRC_BYTES:]):
         raise ValueError("damaged")
     count, item, volume, directory, moves, record = [_take_number(stream) for _ in range(6)]
     digest = stream.read(DIGEST_BYTES) if record else b""
+    found = _take_number(stream) if version & _HAS_FOUND else 0
     earlier = []
     while tag := stream.read(_TAG.size):
         earlier.append(EpochEnd(_TAG.unpack(tag)[0], _take_number(stream)))
     if volume >> 32 or bool(count) != bool(epoch) or (record and len(digest) != DIGEST_BYTES):
         raise ValueError("impossible")
-    return Cursor(Position(count, epoch), item, record, digest, volume, directory, request, moves, tuple(earlier))
+    return Cursor(Position(count, epoch), item, record, digest, volume, directory, request, moves, tuple(earlier), found)
 
 
 def _put_number(raw: bytearray, number: int) -> None:

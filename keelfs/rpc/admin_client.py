@@ -17,6 +17,7 @@ import itertools
 import math
 import re
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -61,6 +62,8 @@ _RETRY_DELAY_S: Final = 0.2
 _HOPS_MAX: Final = 8
 _MESSAGE_BYTES_MAX: Final = 96 << 20
 KEEPALIVE_MS: Final = 10_000
+#: A node that runs sends its readers a message every two seconds, or an error after 10 s without a majority.
+WATCH_SILENT_MAX_S: Final = 15.0
 
 #: The stubs of the services other than Admin, by the prefix of the method name.
 _SERVICES: Final[dict[str, Any]] = {
@@ -519,7 +522,7 @@ class AdminClient(FileCalls, AccessCalls):
             try:
                 self._check_reachable(node)
                 stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(search.request, **self._options(None))
-                for batch in stream:
+                for batch in self._unless_silent(node, stream):
                     search.note_message(batch)
                     yield batch
                 if search.is_done_at(node):
@@ -531,13 +534,36 @@ class AdminClient(FileCalls, AccessCalls):
                 if isinstance(failure, _Referred):
                     raise failure from error
                 if error.code() is grpc.StatusCode.UNAVAILABLE:
-                    self.addresses = tuple(sorted(self.addresses, key=lambda address: address == node))  # try this node last
+                    self._try_last(node)
                 named = filter(None, trailers.get(NODES_KEY, "").split(","))
                 search.note_failure(node, refusal_of(failure, trailers), _resolve_wildcards(named, parse_address(node)))
             finally:
                 if stream is not None:
                     stream.cancel()
         raise search.best_error()
+
+    def _unless_silent(self, node: str, stream: Any) -> Iterator[changelog_pb2.Changes]:
+        """Yield the messages of a Watch. Raises _NotHere if the node takes too long for one, and grpc.RpcError."""
+        while True:
+            timer = threading.Timer(WATCH_SILENT_MAX_S, stream.cancel)
+            timer.daemon = True
+            timer.start()
+            try:
+                message = next(stream, None)
+            except grpc.RpcError as error:
+                if not stream.cancelled():
+                    raise
+                self._try_last(node)
+                problem = f"the server at {node} has sent nothing for {WATCH_SILENT_MAX_S:g} s; check whether it hangs"
+                raise _NotHere(ClientError(problem, exit_code=ExitCode.UNAVAILABLE), None) from error
+            finally:
+                timer.cancel()
+            if message is None:
+                return
+            yield message
+
+    def _try_last(self, node: str) -> None:
+        self.addresses = tuple(sorted(self.addresses, key=lambda address: address == node))
 
     def ask_source(self) -> int:
         """Let this mirror call its source, and return the SourceAnswer."""
@@ -765,7 +791,9 @@ class AdminClient(FileCalls, AccessCalls):
             may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 may_resend = True
-                self.addresses = tuple(sorted(self.addresses, key=lambda address: address == node))  # try this node last
+                self._try_last(node)
+            elif may_resend and failure.leader is None:
+                self._try_last(node)  # or each call of a command would wait for a node that hangs
             if failure.leader is not None or may_resend:
                 raise failure from error
             raise failure.error from error

@@ -21,6 +21,7 @@ _RANKS: Final = (
     Refusal.TOO_MANY_READERS,
     None,
     Refusal.REPLACED,
+    Refusal.HALTED,
     Refusal.NO_CHANGELOG,
 )
 

@@ -65,17 +65,23 @@ class Undescribed(MetaserverError):
         self.index = index
 
 
+class WatchedRemoved(MetaserverError):
+    """The watched directory or file was removed. It may have been restored since."""
+
+
 class ChangeFilter(NamedTuple):
     """Selects the changes that a reader asked for.
 
     `volume` selects one volume, and `below` selects the changes at or below one inode. For both, 0 matches everything.
     `effective_only` selects only changes with a visible effect. `scope` is the mount grant that confines the reader.
+    If `found` is set, a removal of `below` after that count ends the changes.
     """
 
     volume: int = 0
     below: int = 0
     effective_only: bool = False
     scope: GrantScope | None = None
+    found: int | None = None
 
 
 class _Part(NamedTuple):
@@ -106,7 +112,10 @@ class Describer:
         self._volumes: dict[int, str] = {}
 
     async def changes(self, record: changelog_pb2.Record, start: Start | None = None) -> AsyncIterator[changelog_pb2.Change]:
-        """The requested changes of a record, in order, except those before `start`. Raises Damaged, Undescribed."""
+        """The requested changes of a record, in order, except those before `start`.
+
+        Raises Damaged, Undescribed, WatchedRemoved.
+        """
         in_record = items_before = 0
         try:
             for logged in entries_of(record):
@@ -124,6 +133,9 @@ class Describer:
                     moment = Moment(record.index, items_before + item_index, part.step)
                     replaces = place_in_entry(item_index, part.step) in replacing
                     change = await self._change(logged, item_index, part, moment, failed=bool(errno), replaces=replaces)
+                    is_ending = not (errno or part.unchanged) and await self._ends_watch(logged, part, moment)
+                    if is_ending and (change is None or part.kind == "rename"):
+                        raise WatchedRemoved
                     if change is None:
                         continue
                     change.index, change.item = record.index, in_record - 1
@@ -134,6 +146,8 @@ class Describer:
                     else:
                         change.cursor = self._cursors.text(Cursor(logged.position, in_record, record.index, record.digest))
                     yield change
+                    if is_ending:
+                        raise WatchedRemoved
                 items_before += len(logged.entry.items)
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
@@ -191,6 +205,21 @@ class Describer:
         if shown is not None and has_effect:
             shown.rescan = kind in _SWEEPING or self._brings_names(shown, op, trail, new_trail)
         return shown
+
+    async def _ends_watch(self, logged: LoggedEntry, part: _Part, moment: Moment) -> bool:
+        """Whether a change removes the watched directory or one above it, or is a rename that takes it out of the trash.
+
+        The latter reveals every other kind of removal that was undone, and one that precedes the reader's cursor.
+        """
+        below, found = self._filter.below, self._filter.found
+        if part.kind not in _MOVING or not below or found is None or logged.position.count <= found:
+            return False
+        if part.kind != "rename":
+            return await self._moves_watched(moment)
+        top = trash.of_volume(self._txn, self._filter.volume)
+        if top is None or top.ino not in (await self._paths.of(part.op.parent, moment)).through:
+            return False
+        return part.number == below or await self._moves_watched(moment)
 
     async def _corrected(self, trail: Trail, ino: int, parent: int, moment: Moment) -> Trail:
         """Return the trail of a file that was in `parent`, although it may have been moved or removed since.

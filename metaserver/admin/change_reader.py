@@ -11,7 +11,7 @@ from keelfs.core import machine
 from keelfs.core.cluster import history, mirror, positions
 from keelfs.core.cluster.history import Standing
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed, is_undescribed
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed, WatchedRemoved, is_undescribed
 from keelfs.metaserver.admin.watched import Watched
 from keelfs.metaserver.changelog import places
 from keelfs.metaserver.changelog.block import Damaged
@@ -44,7 +44,8 @@ class ChangeReader:
         self._watched = watched
         self._moves = watched.move.moves
         self._cursors = Cursors(txn, watched.as_cursor())
-        change_filter = ChangeFilter(watched.volume, watched.below, effective_only, watched.scope)
+        found = None if watched.is_in_trash else watched.found
+        change_filter = ChangeFilter(watched.volume, watched.below, effective_only, watched.scope, found)
         paths = PastPaths(txn, log.history, entries_max)
         self._describer = Describer(txn, log.history, paths, change_filter, self._cursors)
         self._start = Start()
@@ -107,17 +108,23 @@ class ChangeReader:
             changes: list[changelog_pb2.Change] = []
             size = 0
             async for record in paced(piece.decode().records):
+                cursor = ""  # of the record's last change so far
                 if self._is_window and record.index > until:
                     self.after = until
                     break
                 try:
                     async for change in self._describer.changes(record, self._start):
                         changes.append(change)
+                        cursor = change.cursor
                         size += change.ByteSize()
                         if size >= _MESSAGE_BYTES:
                             self._require_paths()
                             yield self.message(changes, change.cursor)
                             changes, size = [], 0
+                except WatchedRemoved:
+                    self._require_paths()
+                    yield self.message(changes, cursor)
+                    raise self.removed("the watched path was removed", cursor) from None
                 except Undescribed:
                     if not self._is_window:
                         yield self.message(changes)
@@ -139,8 +146,8 @@ class ChangeReader:
 
     # --- refusing ---
 
-    def removed(self, problem: str) -> AdminError:
-        trailers = ((CURSOR_KEY, self._cursors.text(self._place)),)
+    def removed(self, problem: str, cursor: str = "") -> AdminError:
+        trailers = ((CURSOR_KEY, cursor or self._cursors.text(self._place)),)
         return AdminError(errno.ENOENT, Refusal.REMOVED, f"{problem}, so this watch has ended", trailers)
 
     async def refusal(self, error: Exception) -> AdminError:

@@ -42,6 +42,7 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 READERS_MAX: Final = 64
 READERS_RESERVED: Final = 16  # how many of these streams are reserved for administrators
 GATHER_S: Final = 0.02
+QUIET_MAX_S: Final = 2.0
 
 #: A tenant's name and the directory of its token, or a mirror's name. None for an administrator.
 _Reader = tuple[str, bytes] | None
@@ -172,7 +173,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         log, cursor = self._log(), _requested_cursor(request)
         # Catch up, so that this node has the changes that the reader's preceding Sync call has collected at the leader.
         await self._read_barrier()
-        is_current = cursor is not None and await self._confirm(once=request.once)
+        is_current = cursor is not None and await self._confirm(cursor, once=request.once)
         if cursor is not None:
             await self._await_position(cursor)
         try:
@@ -208,12 +209,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         except READ_ERRORS as error:
             raise await reader.refusal(error) from error
 
-    async def _confirm(self, *, once: bool) -> bool:
+    async def _confirm(self, cursor: Cursor, *, once: bool) -> bool:
         """Return whether this node is up to date. Raises AdminError if it cannot become so, unless only history is read."""
         if self._is_owner():
             return True
         verdict = await self._freshness.with_owner.verdict()
-        if not once:
+        is_halted = verdict.error is not None and verdict.error.reason == Refusal.HALTED
+        if not once or (is_halted and history.compare(self._txn, cursor.position) is not Standing.KNOWN):
             verdict.require_no_error()
         return verdict.is_current
 
@@ -254,13 +256,17 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _live(self, reader: ChangeReader, target: Watched) -> _Messages:
         log, confirmations = self._log(), self._freshness.with_owner
         used: Verdict | None = None
+        clock = self._resources.clock
+        sent_s = clock()
         while not self._closed:
             verdict = confirmations.poll()
             news = None if verdict is used else verdict
             absence = target.absence() if news is not None else ""
             async for message in reader.read(log.last.index):
-                if message.changes:
+                # A reader leaves a silent node, so it also hears from one that searches a backlog or lags.
+                if message.changes or clock() > sent_s + QUIET_MAX_S:
                     yield message
+                    sent_s = clock()
             reader.require_unmoved()
             if absence:
                 raise reader.removed(absence)
@@ -268,10 +274,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             if news is not None and news is confirmations.poll():
                 used = news
                 news.require_no_error()
-                if news.is_current:
+                if news.is_current or clock() > sent_s + QUIET_MAX_S:
                     heartbeat = reader.message()
-                    heartbeat.up_to_date = True
+                    heartbeat.up_to_date = news.is_current
                     yield heartbeat
+                    sent_s = clock()
             await self._await_news(reader.after, confirmations, used)
         raise _stopping()
 
@@ -295,7 +302,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         """Count a stream among `readers`. Raises AdminError if they are too many."""
         limit, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(readers)
         if count >= limit or (reader and not leaves_reserve(readers.count(reader), limit - count, reserve_of(limit))):
-            message = f"too many readers follow this node ({count}); end a `keelfs watch`, or ask another node"
+            limits = f"it serves {READERS_MAX}, and keeps {READERS_RESERVED} of those for administrators"
+            message = f"too many readers follow this node ({count}): {limits}; end a `keelfs watch`, or ask another node"
             raise AdminError(errno.EAGAIN, Refusal.TOO_MANY_READERS, message)
         readers.append(reader)
         try:

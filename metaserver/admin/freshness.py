@@ -153,6 +153,8 @@ class Freshness(AdminPortService):
         report = self._leadership.source_report()
         if report is None:
             return await self._ask_leader()
+        if report.needs_copy or ((own := mirror.find(self._txn)) is not None and own.halted):
+            raise _halted()
         if report.trouble:
             raise _behind(f"is a mirror that receives no changes: {report.trouble}")
         reply = await self._ask_supplier(report.address)
@@ -182,7 +184,12 @@ class Freshness(AdminPortService):
         leader = self._leadership.leader
         if leader is None or leader.name == self._resources.config.name or self._resources.replicator.membership.is_single:
             raise _behind("is a mirror without a leader")
-        return (await self._ask(leader.admin)).up_to_date
+        try:
+            return (await self._ask(leader.admin)).up_to_date
+        except CallFailed as error:
+            if error.reason == Refusal.HALTED:
+                raise _halted() from error
+            raise
 
     async def _ask(self, address: str) -> changelog_pb2.StatReply:
         config, request = self._resources.config, changelog_pb2.StatRequest(confirm=True)
@@ -190,6 +197,12 @@ class Freshness(AdminPortService):
             stub = changelog_pb2_grpc.ChangelogStub(channel)
             reply: changelog_pb2.StatReply = await stub.Stat(request, timeout=config.wait_max_s + HEARTBEAT_S)
         return reply
+
+
+def _halted() -> AdminError:
+    """Return the error of a mirror for which waiting does not help."""
+    message = "this mirror has stopped following its source; continue there, and see `keelfs mirror status` here"
+    return AdminError(errno.EIO, Refusal.HALTED, message)
 
 
 def _behind(problem: str) -> AdminError:

@@ -281,6 +281,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         if not running.has_room(caller, 1, calls_max):
             limit = f"the limit is {calls_max} for a name, and half of that for a token"
             if is_watch:
+                name = "an administrator" if is_trusted else "a name that is not an administrator's"
+                limit = f"{name} may have {calls_max}, and a token half of that"
                 message = f"you have too many watches at this node ({limit}); end one, or ask another node"
                 raise AdminError(errno.EAGAIN, Refusal.TOO_MANY_READERS, message)
             raise AdminError(errno.EAGAIN, "too-many-calls", f"too many calls are under way at this node ({limit}); try again")

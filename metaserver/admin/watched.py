@@ -9,11 +9,11 @@ from __future__ import annotations
 import errno
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import history, moves
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.tree import trash
@@ -27,7 +27,10 @@ from keelfs.protocol.cursors import Cursor, Refusal
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """`name` and `path` are from the request. `volume` and `directory` are numbers, or 0 for everything."""
+    """`name` and `path` are from the request. `volume` and `directory` are numbers, or 0 for everything.
+
+    `found` is as in a Cursor.
+    """
 
     txn: ReadTxn
     name: str = ""
@@ -36,6 +39,7 @@ class Watched:
     directory: int = 0
     tenant: Tenant | None = None
     scope: GrantScope | None = None
+    found: int = 0
 
     @property
     def below(self) -> int:
@@ -46,9 +50,14 @@ class Watched:
     def move(self) -> moves.Move:
         return moves.find(self.txn, self.volume) if self.volume else moves.NEVER_MOVED
 
+    @property
+    def is_in_trash(self) -> bool:
+        """Whether the request names a path in the trash."""
+        return components(self.path)[:1] == [trash.NAME]
+
     def as_cursor(self) -> Cursor:
         request = _checksum(self.name, self.path) if self.volume else 0
-        return Cursor(volume=self.volume, directory=self.directory, request=request, moves=self.move.moves)
+        return Cursor(volume=self.volume, directory=self.directory, request=request, moves=self.move.moves, found=self.found)
 
     def absence(self) -> str:
         """Say that the watched volume or directory is gone, or return "" if it is not. Raises Denied."""
@@ -69,7 +78,7 @@ class Watched:
     def _is_removed(self, inode: Inode) -> bool:
         if inode.volume != self.volume or not inode.nlink:
             return True
-        if components(self.path)[:1] == [trash.NAME]:
+        if self.is_in_trash:
             return False
         return reads.is_removed(self.txn, inode._replace(parent=inode.ino) if inode.is_dir else inode)
 
@@ -90,13 +99,15 @@ def find(
     if len(path) > wire.PATH_BYTES_MAX:
         raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
     if cursor.volume and name and cursor.request == _checksum(name, path):
-        return _by_cursor(Watched(txn, name, path, cursor.volume, cursor.directory, tenant))
+        return _by_cursor(Watched(txn, name, path, cursor.volume, cursor.directory, tenant, found=cursor.found))
     watched = _by_path(txn, name, path, tenant, find_volume)
     # The cursor of a wider watch is fine, because the reader has then seen everything up to it.
     if cursor.volume not in (0, watched.volume) or cursor.directory not in (0, watched.directory):
         advice = "name the same volume and path as then, even if the directory was renamed since"
         raise AdminError(errno.EINVAL, Refusal.BAD_CURSOR, f"the cursor is from a watch of something else; {advice}")
-    return watched
+    if cursor.volume and cursor.directory == watched.directory:
+        return replace(watched, found=cursor.found)
+    return replace(watched, found=history.position(txn).count) if watched.below else watched
 
 
 def _by_path(txn: ReadTxn, name: str, path: bytes, tenant: Tenant | None, find_volume: Callable[[str], Volume]) -> Watched:
@@ -121,7 +132,7 @@ def _by_cursor(watched: Watched) -> Watched:
         txn, scope = watched.txn, watched.tenant.scope_of(watched.name, watched.path)
     except FsError as error:
         raise AdminError(errno.ENOENT, Refusal.REMOVED, "the grant's directory was removed, so this watch has ended") from error
-    confined = Watched(txn, watched.name, watched.path, watched.volume, watched.directory, watched.tenant, scope)
+    confined = replace(watched, scope=scope)
     if scope.subtree.volume != watched.volume:
         raise AdminError(errno.ENOENT, Refusal.REMOVED, "the watched volume was destroyed; start a new watch")
     inode = footprint.find(txn, confined.below)

@@ -168,9 +168,11 @@ class Cursors:
             ends = [end for end in reversed(_epoch_ends(self._txn)) if end.count < position.count]
             self._earlier = tuple([EpochEnd(tag_of(end.epoch), end.count) for end in ends[:EARLIER_MAX]])
             self._epoch = position.epoch
-        _, _, _, _, volume, directory, request, moves, _ = self._watched
+        _, _, _, _, volume, directory, request, moves, _, found = self._watched
+        if position.count > found or (position.count == found and not place.item):
+            found = 0
         return cursors.encode(
-            Cursor(position, place.item, place.record, place.digest, volume, directory, request, moves, self._earlier)
+            Cursor(position, place.item, place.record, place.digest, volume, directory, request, moves, self._earlier, found)
         )
 
 

@@ -32,7 +32,7 @@ from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
-from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE
+from keelfs.metaserver.mirror.site_loss import LOST_ADVICE, REBUILD_ADVICE
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -133,6 +133,8 @@ class Follower:
                 needs_copy = error.code in _NEEDS_COPY_CODES
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
                 advice = f"; {REBUILD_ADVICE}" if needs_copy else f"; {_MOVED}" if is_silent else ""
+                if error.reason == "other-history":
+                    advice = f"; {LOST_ADVICE}"
                 self._report_error(f"{address}: {error}{advice}", needs_copy=needs_copy)
                 wait_s = _NEEDS_COPY_RETRY_S if needs_copy else _RETRY_S
             except _Halted as error:

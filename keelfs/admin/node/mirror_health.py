@@ -11,7 +11,7 @@ from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
 from keelfs.base.wording import age_text, counted, size_text
-from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, REBUILD_ADVICE, SILENT_MAX_MS, STARTING
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, LOST_ADVICE, REBUILD_ADVICE, SILENT_MAX_MS, STARTING
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 
 #: A mirror without a leader cannot report that it is down. So its last verdict counts only for as long as an election may take.
@@ -21,7 +21,10 @@ DATA_LAG_MAX_MS: Final = 3_600_000
 
 _DETAILS: Final = "see the details with `keelfs mirror status`"
 _REBUILD: Final = "rebuild it with `keelfs mirror create --replace`"
-_IF_RESTORED: Final = f"if this cluster was restored from a backup, the mirror cannot follow it, so {_REBUILD}"
+_IF_RESTORED: Final = (
+    "if this cluster was restored or started from an old disk, the mirror cannot follow it, and may have changes that were "
+    "lost here: run `keelfs status` there before you use `keelfs mirror create --replace`"
+)
 _NO_DATA_COPY: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
 
@@ -35,8 +38,9 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     if not mirror.is_mirror:
         return
     if mirror.needs_copy:
-        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).rstrip(";: ")
-        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {reason}", _REBUILD)
+        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).removesuffix(LOST_ADVICE).rstrip(";: ")
+        advice = LOST_ADVICE if mirror.trouble.endswith(LOST_ADVICE) else _REBUILD
+        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {reason}", advice)
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
