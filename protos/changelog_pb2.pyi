@@ -114,7 +114,7 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class Changes(_message.Message):
-    """One message of Watch. Without `once`, each message after the first has changes or is a heartbeat."""
+    """One message of Watch. A node that sends nothing for 15 s hangs: continue at another one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

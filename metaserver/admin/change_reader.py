@@ -150,11 +150,11 @@ class ChangeReader:
         trailers = ((CURSOR_KEY, cursor or self._cursors.text(self._place)),)
         return AdminError(errno.ENOENT, Refusal.REMOVED, f"{problem}, so this watch has ended", trailers)
 
-    async def refusal(self, error: Exception) -> AdminError:
-        """Explain one of READ_ERRORS."""
+    async def refusal(self, error: Exception, *, is_halted: bool) -> AdminError:
+        """Explain one of READ_ERRORS. A halted mirror names no other site, whose history may differ from its own."""
         if isinstance(error, OtherHistory):
             return AdminError(errno.EBADMSG, Refusal.OTHER_HISTORY, f"{error}; compare the tree itself, and start a new watch")
-        nodes = other_nodes(self._resources)
+        nodes = other_nodes(self._resources, of_all_sites=not is_halted)
         if isinstance(error, Damaged):
             return AdminError(errno.EBADMSG, Refusal.DAMAGED, f"{error}; another node may have them", ((NODES_KEY, nodes),))
         index = await self._oldest()
@@ -201,13 +201,13 @@ def other_history(txn: ReadTxn, cursor: Cursor, cursors: Cursors | None = None) 
     return AdminError(errno.EBADMSG, Refusal.OTHER_HISTORY, message, ((CURSOR_KEY, shared),))
 
 
-def other_nodes(resources: ServerResources) -> str:
+def other_nodes(resources: ServerResources, *, of_all_sites: bool = True) -> str:
     """Return the admin addresses of the other nodes with this history: those of this cluster, its source and its mirrors."""
     txn, membership = resources.store, resources.replicator.membership
     lists = [member.admin for member in membership.members if member.name != resources.config.name and not membership.is_single]
-    if (source := mirror.find(txn)) is not None:
+    if of_all_sites and (source := mirror.find(txn)) is not None:
         lists.append(source.source)
     own = resources.cluster_id()
-    lists += [known.source for known in positions.all_positions(txn) if known.cluster != own]
+    lists += [known.source for known in positions.all_positions(txn) if of_all_sites and known.cluster != own]
     addresses = dict.fromkeys(address for addresses in lists for address in addresses.split(",") if address)
     return ",".join([address for address in addresses if address.isascii() and address.isprintable()][:_NODES_MAX])

@@ -173,7 +173,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         log, cursor = self._log(), _requested_cursor(request)
         # Catch up, so that this node has the changes that the reader's preceding Sync call has collected at the leader.
         await self._read_barrier()
-        is_current = cursor is not None and await self._confirm(cursor, once=request.once)
+        verdict = Verdict(False) if cursor is None else await self._confirm(cursor, once=request.once)
+        is_current = verdict.is_current
         if cursor is not None:
             await self._await_position(cursor)
         try:
@@ -207,17 +208,16 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                         call.tops(request.volume)
                     yield message
         except READ_ERRORS as error:
-            raise await reader.refusal(error) from error
+            raise await reader.refusal(error, is_halted=verdict.is_halted) from error
 
-    async def _confirm(self, cursor: Cursor, *, once: bool) -> bool:
+    async def _confirm(self, cursor: Cursor, *, once: bool) -> Verdict:
         """Return whether this node is up to date. Raises AdminError if it cannot become so, unless only history is read."""
         if self._is_owner():
-            return True
+            return Verdict(True)
         verdict = await self._freshness.with_owner.verdict()
-        is_halted = verdict.error is not None and verdict.error.reason == Refusal.HALTED
-        if not once or (is_halted and history.compare(self._txn, cursor.position) is not Standing.KNOWN):
+        if not once or (verdict.is_halted and history.compare(self._txn, cursor.position) is not Standing.KNOWN):
             verdict.require_no_error()
-        return verdict.is_current
+        return verdict
 
     def _is_owner(self) -> bool:
         return mirror.find(self._txn) is None and succession.fence(self._txn) is None

@@ -35,6 +35,10 @@ class Verdict(NamedTuple):
     is_current: bool
     error: AdminError | None = None
 
+    @property
+    def is_halted(self) -> bool:
+        return self.error is not None and self.error.reason == Refusal.HALTED
+
     def require_no_error(self) -> None:
         if self.error is not None:
             # Raise a copy, because many readers share the verdict.

@@ -21,8 +21,8 @@ LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status
 REBUILD_ADVICE: Final = "rebuild this mirror with: keelfs mirror create --replace"
 #: Advice when the source lacks changes that the mirror has.
 LOST_ADVICE: Final = (
-    "this mirror may hold the only copy of the changes that its source has lost. Either keep them, and lose the source's newer "
-    "ones, with `keelfs mirror promote --force`, or lose them and rebuild it with `keelfs mirror create --replace`"
+    "this mirror may hold the only copy of the changes that its source has lost. To keep them, and lose the source's newer "
+    "ones, stop the source and run `keelfs mirror promote --force`. To lose them, run `keelfs mirror create --replace`"
 )
 #: Reported in place of an error message until the copying process first reports, for up to a minute.
 STARTING: Final = "the copying process has not reported yet"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import socket
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -16,7 +18,7 @@ from keelfs.core.cluster.history import Position
 from keelfs.protocol import cursors
 from keelfs.protocol.cursors import Cursor, EpochEnd, Refusal, WatchRefused
 from keelfs.protos import changelog_pb2
-from keelfs.rpc import changes
+from keelfs.rpc import admin_client, changes
 from keelfs.rpc.changes import BEGINNING, Changes
 from keelfs.rpc.node_search import NodeSearch
 
@@ -150,7 +152,20 @@ def test_cursors_round_trip_through_text() -> None:
     largest = 2**64 - 1
     earlier = (EpochEnd(2**32 - 1, largest),) * cursors.EARLIER_MAX
     cursor = Cursor(Position(largest, largest), largest, largest, b"12345678", 2**32 - 1, largest, 2**32 - 1, largest, earlier)
+    assert cursors.decode(cursors.encode(cursor._replace(found=largest))) == cursor._replace(found=largest)
     assert cursors.decode(cursors.encode(cursor)) == cursor
+
+
+@pytest.mark.full
+def test_a_client_tries_a_node_that_has_not_answered_last() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hanging, socket.socket() as closed, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(admin_client, "KEEPALIVE_MS", 100)
+        closed.bind(("127.0.0.1", 0))
+        first, second = [f"127.0.0.1:{each.getsockname()[1]}" for each in (hanging, closed)]
+        with closing(admin_client.AdminClient([first, second], insecure=True)) as client:
+            with pytest.raises(ClientError):
+                client.sync_changelog()
+            assert client.addresses == (second, first)
 
 
 def test_a_stored_cursor_keeps_its_meaning() -> None:

@@ -16,18 +16,22 @@ import grpc
 import pytest
 
 from keelfs.admin.mirror import lost_changes
+from keelfs.admin.node import mirror_health
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import watch as command
 from keelfs.core import entry as ops
+from keelfs.core import reads
 from keelfs.core.cluster import formats, history, moves
 from keelfs.core.entry import RENAME_EXCHANGE, ROOT
 from keelfs.core.model import Limits
+from keelfs.core.tree import trash
 from keelfs.metaserver.admin import change_reader, changelog_service, freshness, gate
 from keelfs.metaserver.changelog import log, path_history, places
 from keelfs.protocol import cursors
 from keelfs.protos import admin_pb2, changelog_pb2, policy_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.rpc import admin_client
 from keelfs.rpc import changes as api
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.rpc.changes import BEGINNING, Changes, Refusal, WatchRefused
@@ -364,6 +368,62 @@ async def test_a_mirror_without_its_source_ends_its_streams_but_shows_its_histor
             assert (recorded.paths, recorded.messages[-1].up_to_date) == (["/last"], False)
 
 
+async def test_a_reader_leaves_a_node_that_has_become_silent(tmp_path, monkeypatch):
+    monkeypatch.setattr(admin_client, "WATCH_SILENT_MAX_S", 1.0)
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        await equal(east, west)
+
+        async def hang(reader, target):
+            await asyncio.Event().wait()
+            yield
+
+        monkeypatch.setattr(west.server._feed, "_live", hang)
+        with Changes(AdminClient([west.admin, east.admin], insecure=True), volume="vol", done=True) as changes:
+            await asyncio.to_thread(changes.start)
+            await mkdir(peer, "new")
+            reading = asyncio.to_thread(lambda: next(change.path for change in changes if change.path))
+            assert await asyncio.wait_for(reading, DEADLINE_S) == b"/new"
+
+
+async def test_a_mirror_that_lags_is_not_silent(tmp_path, monkeypatch):
+    monkeypatch.setattr(changelog_service, "QUIET_MAX_S", 0.0)
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        await equal(east, west)
+        async with west.server.leader_state.follower.proposing:
+            await mkdir(peer, "missing")
+            async with live(west) as stream:
+                await until(lambda: len(stream.messages) > 1)
+                assert not any(message.up_to_date for message in stream.messages)
+
+
+async def test_a_mirror_whose_source_went_back_answers_at_once_and_says_what_only_it_has(tmp_path):
+    async with serving(tmp_path / "east") as east:
+        addresses = {"listen": east.listen, "admin": east.admin}
+        create_mirror_data(east, tmp_path / "west")
+    shutil.copytree(tmp_path / "east", tmp_path / "copy")
+    async with serving(tmp_path / "west", volume=False, wait_max_s=3600.0) as west:
+        async with serving(tmp_path / "east", volume=False, **addresses) as east:
+            await mkdir(await east.peer(), "lost")
+            await equal(east, west)
+        for name in ("state", "changelog", "log"):
+            shutil.rmtree(tmp_path / "east" / name, ignore_errors=True)
+        shutil.copytree(tmp_path / "copy", tmp_path / "east", dirs_exist_ok=True)
+        async with serving(tmp_path / "east", volume=False, **addresses) as east:
+            await mkdir(await east.peer(), "new")
+            state = west.server.leader_state
+            await until(lambda: state.follower.source_report.needs_copy)
+            trimmed = await read(west)
+            assert (trimmed.reason, trimmed.trailers["keelfs-nodes"]) == ("trimmed", "")
+            assert await read_in_python(west, trimmed.trailers["keelfs-cursor"]) == ["/lost"]
+            with pytest.raises(WatchRefused) as refused:
+                await read_in_python(west, (await read(east)).cursor)
+            assert refused.value.reason is Refusal.HALTED
+            problem = str(next(mirror_health.at_mirror(state.status(state.source))))
+            assert [problem.count(words) for words in ("only copy", "promote --force", "--replace")] == [1, 1, 1]
+
+
 async def is_up_to_date(site):
     async with feed(site) as stub:
         return (await stub.Stat(changelog_pb2.StatRequest(confirm=True))).up_to_date
@@ -512,6 +572,49 @@ async def test_a_watch_says_when_its_directory_is_removed(tmp_path, how, trash_d
         if "volume" not in how:
             op = "remove_tree" if "ancestor" in how else how
             assert [change.op for change in stream.changes] == [change.op for change in away.changes] == [op]
+
+
+async def restore(site, parent, name):
+    """Move the only entry of the trash to `name` in `parent`."""
+    store = site.server.store
+    directory = trash.of_volume(store, 1).ino
+    for _ in range(3):
+        holder, [entry] = directory, reads.readdir(store, directory, 0, 10).entries
+        directory = entry.dentry.ino
+    move = admin_pb2.RestoreMove(directory=holder, entry=entry.name, parent=parent, name=name)
+    async with site.admin_stub() as stub:
+        await stub.Restore(admin_pb2.RestoreRequest(volume="vol", moves=[move]))
+    assert reads.lookup(store, parent, name)
+
+
+@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("how", ["rmdir", "remove_tree", "ancestor", "unlink"])
+async def test_a_removal_ends_a_watch_even_if_it_was_restored_before_the_reader_came_back(tmp_path, how, elsewhere):
+    async with serving(tmp_path, volume=False) as site:
+        await site.make_volume(trash_days=1)
+        peer = await site.peer()
+        top, other = await mkdir(peer, "p"), await mkdir(peer, "other")
+        await (peer.create(b"d", top) if how == "unlink" else mkdir(peer, "d", top))
+        cursor = (await read(site, path="p/d")).cursor
+        parent, name = (peer.root, b"p") if how == "ancestor" else (top, b"d")
+        if how in ("rmdir", "unlink"):
+            await peer.change(**{how: {"parent": parent, "name": name}})
+        else:
+            await serve(site, ops.RemoveTree(parent, name, False, ROOT))
+        before = await read(site, path="p/d", cursor=cursor)
+        await restore(site, other if elsewhere else parent, name)
+        after = await read(site, path="p/d", cursor=cursor)
+        assert (before.reason, after.reason, len(after.changes)) == ("removed", "removed", 1)
+        assert after.changes == before.changes
+        for later in (after.changes[0].cursor, after.trailers["keelfs-cursor"]):
+            rest = await read(site, path="p/d", cursor=later)
+            assert (rest.reason, rest.changes) == ("removed", [])
+        if not elsewhere:  # a new watch has found the restored path, and so shows its whole history from each of its cursors
+            whole = await read(site, path="p/d")
+            assert (whole.reason, whole.changes[-1].op) == (None, "rename")
+            for seen, change in enumerate(whole.changes, 1):
+                rest = await read(site, path="p/d", cursor=change.cursor)
+                assert (rest.reason, rest.changes) == (None, whole.changes[seen:])
 
 
 @pytest.mark.parametrize("path", ["d/c1", "d/c1/sub"])
@@ -849,6 +952,12 @@ async def test_readers_cannot_lock_a_mirror_out_and_a_refused_one_is_told_at_onc
             await equal(east, west)
 
 
+async def test_an_administrator_with_too_many_watches_is_told_its_own_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(gate, "TRUSTED_WATCHES_MAX", 1)
+    async with serving(tmp_path) as site, live(site):
+        assert "an administrator may have 1" in (await read(site)).text
+
+
 async def test_watches_do_not_use_up_the_calls_of_their_client(tmp_path, monkeypatch):
     monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 2)
     monkeypatch.setattr(gate, "WATCHES_PER_NAME_MAX", 2)
@@ -858,4 +967,5 @@ async def test_watches_do_not_use_up_the_calls_of_their_client(tmp_path, monkeyp
         team = site.client("team")
         async with live(team) as first, live(team) as second, live(team) as third, feed(team) as stub:
             assert [stream.reason for stream in (first, second, third)] == [None, None, "too-many-readers"]
+            assert "a name that is not an administrator's may have 2" in third.text
             assert (await stub.Stat(changelog_pb2.StatRequest(volume="vol"))).readers == 2
