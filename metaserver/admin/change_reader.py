@@ -163,17 +163,27 @@ class ChangeReader:
             index = max(
                 index, await places.search(self._log, lambda record: record.index > first and not is_undescribed(record))
             )
-        cursor = self._cursors.text(await places.cursor_at(self._log, index))
+        index, cursor = await self._first_cursor(index)
         others = f"These nodes may have them: {nodes}. Otherwise" if nodes else "To accept the gap,"
         message = f"this node lacks the changes after the cursor. {others} compare the tree itself, and continue after {cursor}"
         trailers = ((CURSOR_KEY, cursor), (NODES_KEY, nodes), ("keelfs-first", str(index + 1)))
         return AdminError(errno.ERANGE, Refusal.TRIMMED, message, trailers)
 
     async def _moved(self) -> AdminError:
-        cursor = self._cursors.text(await places.cursor_at(self._log, await self._oldest()))
+        _, cursor = await self._first_cursor(await self._oldest())
         problem = "the volume has moved to another Raft group, which lacks its earlier changes"
         advice = f"compare the tree itself, and continue after {cursor}"
         return AdminError(errno.ERANGE, Refusal.MOVED, f"{problem}; {advice}", ((CURSOR_KEY, cursor),))
+
+    async def _first_cursor(self, index: int) -> tuple[int, str]:
+        """Return an index and its cursor: the given one, or the oldest if the changelog is trimmed beyond it meanwhile."""
+        while True:
+            try:
+                return index, self._cursors.text(await places.cursor_at(self._log, index))
+            except Trimmed:
+                if self._log.first - 1 <= index:
+                    raise
+                index = self._log.first - 1
 
     async def _oldest(self) -> int:
         """Return the lowest index after which this node has all changes for the reader."""

@@ -713,7 +713,7 @@ async def test_a_watched_directory_that_comes_back_from_the_trash_must_be_rescan
         await site.make_volume(trash_days=1)
         peer = await site.peer()
         await mkdir(peer, "d", await mkdir(peer, "p"))
-        cursor = (await read(site, path=path)).cursor
+        cursor = (await read(site)).cursor  # of a wider watch, because that of the directory ends at its removal
         await rename(peer, "p", "q")
         directory, label = (await serve(site, ops.RemoveTree(peer.root, b"q", False, ROOT))).arrivals[-1]
         assert not (await peer.change(rename=pb.Rename(parent=directory.ino, name=label, parent2=peer.root, name2=b"p"))).errno
@@ -915,6 +915,18 @@ async def test_a_history_that_no_node_has_completely_is_shown_as_incomplete(tmp_
                 await asyncio.to_thread(command.watch, url, after=after, history=True, admin_at=site.admin)
             assert raised.value.exit_code == ExitCode.PARTIAL
             assert "vol:/last" in capsys.readouterr().out
+
+
+async def test_a_refusal_names_a_cursor_although_the_changelog_is_trimmed_again_meanwhile(tmp_path, monkeypatch):
+    async def outdated(reader):
+        return 1
+
+    monkeypatch.setattr(change_reader.ChangeReader, "_oldest", outdated)
+    async with serving(tmp_path, changelog_bytes=1 << 16) as site:
+        await trim(site)
+        await until(lambda: site.server._feed._log().first > 2)
+        refused = await read(site)
+        assert (refused.reason, bool(refused.trailers["keelfs-cursor"])) == ("trimmed", True)
 
 
 async def test_a_history_with_a_stale_end_is_shown_as_incomplete(tmp_path, capsys):
