@@ -172,6 +172,12 @@ def bar(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
     store.put(_key(prefix, owner_id, _OF_NO_HISTORY), [b""])
 
 
+def lift_bar(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
+    """Undo `bar`. Raises ObjectStoreError."""
+    if (key := _key(prefix, owner_id, _OF_NO_HISTORY)) in _keys(store, prefix):
+        store.delete([key])
+
+
 def exist(store: ObjectStore, prefix: str) -> bool:
     """Whether any owner has a mark below a prefix. Raises ObjectStoreError."""
     return bool(_keys(store, prefix))

@@ -44,6 +44,10 @@ class StoreUrlError(ObjectStoreError):
         super().__init__(f"its URL cannot be used: {reason}", transient=False, exit_code=ExitCode.USAGE)
 
 
+class NoBucket(ObjectStoreError):
+    """The store answered that there is no such bucket."""
+
+
 class ObjectMissing(ObjectStoreError):
     """The store answered that there is no such object."""
 

@@ -196,7 +196,7 @@ class Changes:
 
     def _receive(self) -> Generator[changelog_pb2.Changes, None, None]:
         """Yield the messages of one stream after another. The caller must update `cursor` after each."""
-        failing_s: float | None = None  # since when the reader has waited in vain
+        failing_s: dict[bool, float] = {}  # since when the reader has waited in vain, by whether for a provisional refusal
         while True:
             try:
                 request = self._request()
@@ -208,12 +208,13 @@ class Changes:
                 for batch in self._client.watch(request):
                     # A node that only accepts the stream must not keep the reader waiting forever.
                     if batch.changes or batch.up_to_date or batch.cursor != self.cursor:
-                        failing_s = None
+                        failing_s.clear()
                     self._has_started = True
                     yield batch
             except ClientError as error:
-                failing_s = time.monotonic() if failing_s is None else failing_s
-                if time.monotonic() >= failing_s + self._patience_with(error):
+                is_provisional = isinstance(error, WatchRefused) and error.is_provisional
+                since_s = failing_s.setdefault(is_provisional, time.monotonic())
+                if time.monotonic() >= since_s + self._patience_with(error):
                     raise
                 time.sleep(_RETRY_DELAY_S)
                 self._before_retry()

@@ -129,6 +129,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         check_stores(request.settings_json)
         await volume_admin.require_keys(self._resources, volume.settings_json, request.settings_json)
         volume_admin.require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
+        if volume_admin.begins_store_move(request.settings_json):
+            leader_state.marks.refuse_if_known_disputed(volume)  # the new store would not show the dispute
         if volume_admin.leaves_store(volume.settings_json, request.settings_json):
             # Close dormant sessions before the store changes. Otherwise a mount could wake its session and have a pending
             # truncation applied, while the data that it then wrote to the old store is refused.
@@ -144,7 +146,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def JudgeMarks(self, request: admin_pb2.JudgeMarksRequest, context: object) -> admin_pb2.JudgeMarksReply:
         leader_state = self._owner_state()
         await self._read_barrier()
-        verdict = await leader_state.marks.judge(self._find(request.volume), request.positions)
+        verdict = await leader_state.marks.judge_for_administrator(self._find(request.volume), request.positions)
         return admin_pb2.JudgeMarksReply(position=verdict.position, unknown=verdict.unknown)
 
     @answering

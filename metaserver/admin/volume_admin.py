@@ -50,6 +50,14 @@ def require_no_mounts_to_encrypt(leader_state: LeaderState, volume: Volume, chan
             raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
 
 
+def begins_store_move(changes_json: str) -> bool:
+    """Whether the changes make a volume write to another store."""
+    try:
+        return bool(json.loads(changes_json)["far_store"])
+    except (ValueError, RecursionError, LookupError, TypeError):
+        return False
+
+
 def leaves_store(settings_json: str, changes_json: str) -> bool:
     """Whether the changes complete a move to another store, after which the previous store is no longer read."""
     try:

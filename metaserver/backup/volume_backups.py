@@ -252,7 +252,7 @@ class VolumeBackups:
         """
         volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
         if volume is not None:
-            await self._marks.refuse_if_disputed(volume, needs_verdict=True)
+            await self._marks.refuse_if_disputed(volume, needs_verdict=not self._is_off())
         if self._is_off():
             return volume is not None and await self._delete_snapshot(volume, name)
         async with self._listing(WAIT_S, adds=False) as timeline:

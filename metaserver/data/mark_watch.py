@@ -51,6 +51,8 @@ TURN_S: Final = 15.0
 _SLOW_ROUNDS: Final = 6
 #: The longest time for which the removal of backups waits for a check.
 _WAIT_S: Final = 5.0
+#: For this long, an administrator's check stands in for one that the leader cannot make.
+_CLEARED_S: Final = 60.0
 _FAILURES: Final = (FsError, CorruptState, ReplicationError)
 
 _log = get_logger(__name__)
@@ -85,6 +87,7 @@ class MarkWatch:
         self._tried: dict[int, history.Position] = {}  # the position at the leader's last check, the oldest check first
         self._failed: dict[int, int] = {}  # the errno of that check
         self._written: set[int] = set()  # the leader has written a mark, and no check has failed since
+        self._cleared_s: dict[int, float] = {}  # when an administrator has last found no foreign mark
         self._before_expiry: dict[int, asyncio.Task[bool]] = {}
         self._group: asyncio.TaskGroup | None = None  # None unless the leader makes its own checks
 
@@ -117,6 +120,13 @@ class MarkWatch:
             self._reported.pop(volume.id, None)
             self._answered.discard(volume.id)
         return Verdict(self._current(volume.id), unknown)
+
+    async def judge_for_administrator(self, volume: Volume, positions: Sequence[bytes]) -> Verdict:
+        """Like `judge`, and keep a clean verdict for the command's next step, because the servers may not reach the store."""
+        verdict = await self.judge(volume, positions)
+        if not verdict.unknown and len(positions) < JUDGED_MAX:
+            self._cleared_s[volume.id] = self._resources.clock()
+        return verdict
 
     def judge_for_mount(self, session: LiveSession, positions: Sequence[bytes]) -> Verdict:
         """Judge the marks that a mount has listed."""
@@ -203,6 +213,11 @@ class MarkWatch:
         if must_write:
             self._written.add(number)
 
+    def refuse_if_known_disputed(self, volume: Volume) -> None:
+        """Raise FsError if the last verdict has found the volume disputed."""
+        if volume.id in self._disputed:
+            raise _refusal(volume)
+
     async def refuse_if_disputed(self, volume: Volume, *, needs_verdict: bool) -> None:
         """Check the volume's marks before a command removes its backups. Raises FsError if it is disputed.
 
@@ -215,13 +230,13 @@ class MarkWatch:
                     has_passed = await self._check(volume.id)
             except TimeoutError:
                 has_passed = False
-        if volume.id in self._disputed:
-            raise _refusal(volume)
-        if needs_verdict and not has_passed:
+        self.refuse_if_known_disputed(volume)
+        is_cleared = self._resources.clock() - self._cleared_s.get(volume.id, -math.inf) < _CLEARED_S
+        if needs_verdict and not (has_passed or is_cleared):
             raise FsError(
                 errno.EIO,
                 f"the backups of volume {volume.name!r} stay: its store fails, so it is unknown whether another copy of this "
-                "cluster needs them. Try again. To destroy a volume whose store is gone, turn the backups off meanwhile",
+                "cluster needs them. Try again, or turn the backups off meanwhile",
             )
 
     async def may_expire_backups(self, number: int) -> bool:

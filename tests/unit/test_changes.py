@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -157,3 +158,20 @@ def test_a_stored_cursor_keeps_its_meaning() -> None:
     cursor = Cursor(Position(4711, 0x0102030405060708), 3, 0, b"", 1, 300, 0x0A0B0C0D, 2, (EpochEnd(0x11121314, 4000),))
     text = "AQECAwQFBgcICgsMDeckAwGsAgIAERITFKAfPPE"
     assert (cursors.encode(cursor), cursors.decode(text)) == (text, cursor)
+
+
+def test_the_wait_for_a_node_with_older_records_begins_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts, now_s = itertools.count(), itertools.count(step=changes._RESTART_S / 4)
+
+    class Returning(Node):
+        def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
+            if (attempt := next(attempts)) == 5:
+                return super().watch(request)
+            search = NodeSearch(["a", "b"], request)
+            if attempt == 4:
+                search.note_failure("a", WatchRefused(ClientError("lacks them"), Refusal.TRIMMED, {}), ())
+            search.note_failure("b", ClientError("down", exit_code=ExitCode.UNAVAILABLE), ())
+            raise search.best_error()
+
+    monkeypatch.setattr(changes, "time", SimpleNamespace(monotonic=now_s.__next__, sleep=lambda _: None))
+    assert len(list(stream(Returning([1], [], 1)))) == 1

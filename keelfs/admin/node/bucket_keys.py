@@ -38,6 +38,7 @@ from keelfs.objects.key_source import KeySource, KeyUnusable
 from keelfs.objects.marks import Judge, Marks
 from keelfs.objects.object_store import (
     Availability,
+    NoBucket,
     NoCredentials,
     ObjectArchived,
     ObjectDenied,
@@ -352,7 +353,7 @@ class _Volume:
             except FsError as error:
                 cause = error.__cause__
                 lacks_directory = cause is not None and isinstance(cause.__cause__, FileNotFoundError)
-                if isinstance(cause, ObjectDenied) or lacks_directory:
+                if isinstance(cause, ObjectDenied | NoBucket) or lacks_directory:
                     raise FsError(errno.EACCES, error.detail) from error
                 raise
 

@@ -177,12 +177,20 @@ def require_undisputed(client: AdminClient, volume: admin_pb2.Volume, store: Obj
 
 def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
     """Let the volume delete objects that only other histories need, and return whether there were any. Raises ClientError."""
-    url = VolumeSettings.parse(volume.settings_json).store_url
+    url, *previous_urls = store_urls(volume)
+    was_disputed = False
+
+    def confirm(store: ObjectStore) -> bool:
+        return asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
+
+    for previous_url in previous_urls:  # an unfinished move checks that store too, but it may be gone
+        with suppress(ObjectStoreError), closing(open_store(previous_url, create=False)) as store:
+            was_disputed |= confirm(store)
     with (
         store_errors(f"the store {url} of volume {volume.name} does not work"),
         closing(open_store(url, create=False)) as store,
     ):
-        was_disputed = asyncio.run(_marks(client, volume, store).confirm(partial(_judge, client, volume.name)))
+        was_disputed |= confirm(store)
         require_undisputed(client, volume, store)
     return was_disputed
 
@@ -276,8 +284,10 @@ def give_up(store: ObjectStore, prefix: str) -> None:
 def take_back(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
     """Like `take_ownership`, for a store that this cluster may have given up. Raises ClientError and ObjectStoreError."""
     for prefix in owned_prefixes(volume):
-        if ownership.read(store, prefix) is None:
+        if (record := ownership.read(store, prefix)) is None:
             marks.clear(store, prefix)
+        else:  # another command has written the record since the roles were swapped
+            marks.lift_bar(store, prefix, OwnerId(record.cluster, record.volume))
     take_ownership(client, volume, store)
     with suppress(Disputed):  # the leader may have seen the old marks, so let it judge again
         require_undisputed(client, volume, store)

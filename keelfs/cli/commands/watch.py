@@ -175,12 +175,13 @@ def watch(
 def _recorded(changes: Changes, volume: str, gaps: list[str]) -> Iterator[Change]:
     """Yield the recorded changes that any node has, and add to `gaps` what is missing."""
     history = f"this history of {volume}" if volume else "this history"
+    may_skip = changes.cursor == BEGINNING  # a script that resumes from a cursor must not get past a gap
     while True:
         try:
             yield from changes
             break
         except WatchRefused as refusal:
-            if refusal.reason not in _GAPS or refusal.cursor in ("", changes.cursor):
+            if not may_skip or refusal.reason not in _GAPS or refusal.cursor in ("", changes.cursor):
                 raise
             gaps.append(f"{history} is incomplete: {_GAPS[refusal.reason]}")
             changes.skip_to(refusal.cursor)

@@ -12,6 +12,7 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects.cloud.http import HttpResponse, Unreachable
 from keelfs.objects.object_store import (
     KeysRefused,
+    NoBucket,
     ObjectArchived,
     ObjectDenied,
     ObjectMissing,
@@ -86,7 +87,7 @@ def refusal(response: HttpResponse, action: str, key: str | None, *, is_secret: 
     """
     code, status = code_of(response), response.status
     if code in _NO_BUCKET:
-        return ObjectStoreError(f"cannot {action}: there is no such bucket", transient=False)
+        return NoBucket(f"cannot {action}: there is no such bucket", transient=False)
     if key is not None and code in MISSING:
         return ObjectMissing(key)
     if code in ARCHIVED:

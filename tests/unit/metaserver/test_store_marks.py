@@ -32,6 +32,7 @@ from keelfs.client.data.own_marks import OwnMarks
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import history
 from keelfs.core.cluster.mirror import find
@@ -39,7 +40,7 @@ from keelfs.metaserver.data import mark_watch
 from keelfs.objects import marks, ownership, sharing
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
+from keelfs.objects.object_store import NoBucket, ObjectDenied, ObjectStoreError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient, admin
@@ -568,3 +569,48 @@ async def test_a_mirror_keeps_the_data_that_a_source_on_an_old_disk_lacks(
             await until(lambda: copy.server.leader_state.follower.source_report.needs_copy or find(copy.server.store).halted)
             assert await ask(copy, remove_garbage) == 1
         assert chunks(own) == 2
+
+
+@pytest.mark.full
+async def test_the_leader_keeps_a_disputed_volume_in_its_store(bucket: Bucket, tmp_path: Path) -> None:
+    """The command may not be able to read the old store, and so sees no dispute itself."""
+    async with server(tmp_path / "original") as site:
+        await add_foreign_mark(bucket.store, owner_id(bucket))
+        await until(lambda: site.server.leader_state.marks.is_disputed(1))
+        moving_settings = json.dumps({"store": f"file://{tmp_path}/new", "far_store": bucket.store.url})
+        with pytest.raises(ClientError, match="deletes no data"):
+            await ask(site, lambda client: client.set_volume("vol", moving_settings))
+
+
+@pytest.mark.full
+async def test_a_claim_also_settles_a_dispute_in_the_store_that_a_volume_is_leaving(bucket: Bucket, tmp_path: Path) -> None:
+    async with server(tmp_path / "original", has_keys=False) as site:
+        url = f"file://{tmp_path}/new"
+        await ask(site, lambda client: moving._begin(client, client.volume("vol"), url, lambda _: None, force=False))
+        await add_foreign_mark(bucket.store, owner_id(bucket))
+        await claim(site)
+        await require_undisputed(bucket, site)
+
+
+@pytest.mark.full
+async def test_a_switchover_lifts_the_bar_even_if_another_command_has_written_the_record(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    store_owner.give_up(bucket.store, "vol")
+    async with server(tmp_path / "original", has_keys=False) as site:
+        for take in (store_owner.take_ownership, store_owner.take_back):
+            await ask(site, lambda client, take=take: take(client, client.volume("vol"), bucket.store))
+        await require_undisputed(bucket, site)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_gone", [True, False])
+async def test_a_volume_can_be_destroyed_if_its_bucket_is_gone_or_only_the_command_reaches_it(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_gone: bool
+) -> None:
+    async with server(tmp_path / "original") as site:
+        if not is_gone:
+            await require_undisputed(bucket, site)
+        error = (NoBucket if is_gone else ObjectStoreError)("it fails", transient=False)
+        monkeypatch.setattr(LocalDir, "list", Mock(side_effect=error))
+        await site.server.leader_state.marks.refuse_if_disputed(reads.volume(site.server.store, 1), needs_verdict=True)

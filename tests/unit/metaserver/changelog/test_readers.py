@@ -814,6 +814,16 @@ async def test_a_history_that_no_node_has_completely_is_shown_as_incomplete(tmp_
             assert "vol:/last" in capsys.readouterr().out
 
 
+async def test_a_history_after_a_cursor_does_not_go_past_a_gap(tmp_path, capsys):
+    async with serving(tmp_path, changelog_bytes=1 << 16) as site:
+        cursor = (await read(site)).cursor
+        await trim(site)
+        await mkdir(await site.peer(), "last")
+        with pytest.raises(ClientError):
+            await asyncio.to_thread(command.watch, f"keel://{site.listen}/vol", after=cursor, history=True, admin_at=site.admin)
+        assert capsys.readouterr().out == ""
+
+
 async def test_a_history_with_a_stale_end_is_shown_as_incomplete(tmp_path, capsys):
     async with sites(tmp_path, "west") as (east, west):
         cursor = (await read(east)).cursor
