@@ -379,7 +379,8 @@ def promote(
         sources = mirrored_groups.source_answers(client, mirrors)
         # A mirror with faults is better than a lost source. And once a promotion has begun, only finishing it helps.
         has_begun = len(mirrors) < len(replies) or SOURCE_ANSWER_FENCED in sources
-        if sources and not has_begun and not force:
+        has_gap = any(mirrored_groups.gaps(statuses))  # the promotion refuses that itself, and says what --force would lose
+        if sources and not (has_begun or has_gap or force):
             objections.require(client, objections.to_new_owner)
         if reply.is_mirror and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
