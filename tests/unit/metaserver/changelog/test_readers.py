@@ -929,6 +929,16 @@ async def test_a_refusal_names_a_cursor_although_the_changelog_is_trimmed_again_
         assert (refused.reason, bool(refused.trailers["keelfs-cursor"])) == ("trimmed", True)
 
 
+async def test_a_history_after_a_cursor_does_not_go_past_a_gap(tmp_path, capsys):
+    async with serving(tmp_path, changelog_bytes=1 << 16) as site:
+        cursor = (await read(site)).cursor
+        await trim(site)
+        await mkdir(await site.peer(), "last")
+        with pytest.raises(ClientError):
+            await asyncio.to_thread(command.watch, f"keel://{site.listen}/vol", after=cursor, history=True, admin_at=site.admin)
+        assert capsys.readouterr().out == ""
+
+
 async def test_a_history_with_a_stale_end_is_shown_as_incomplete(tmp_path, capsys):
     async with sites(tmp_path, "west") as (east, west):
         cursor = (await read(east)).cursor
