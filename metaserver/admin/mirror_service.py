@@ -120,6 +120,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         follower = leader_state.follower
         complete = self._has_reached_fence(follower)
         if not complete and not request.force:
+            await self._require_way_to_catch_up(mirror_info, follower)
             await self._require_small_lag(leader_state)
         # Fence the source even if its fence record has already arrived here, because the source may since have become the owner
         # again (`_take_back`).
@@ -149,6 +150,14 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         # until this node has switched to leading as the owner.
         await self._leadership.settled()
         return changelog_pb2.PromoteReply(index=mirror_info.index, epoch=result.first, complete=complete)
+
+    async def _require_way_to_catch_up(self, mirror_info: mirror.Mirror, follower: Follower) -> None:
+        """Raise AdminError if a running source would be fenced in vain, which would leave no site that accepts writes."""
+        if follower.source_report.needs_copy and await self._ask_source(mirror_info) == changelog_pb2.SOURCE_ANSWER_RUNNING:
+            text = (
+                f"nothing was promoted, because this mirror cannot get its source's changes: {follower.source_report.trouble}"
+            )
+            raise AdminError(errno.EIO, "halted", text)
 
     async def _take_back(self, leader_state: ElectedState, *, force: bool) -> changelog_pb2.PromoteReply:
         """Let a fenced source own its data again, because its successor was never promoted or is gone. Raises AdminError."""

@@ -17,6 +17,7 @@ import pytest
 from keelfs.api.client import Client
 from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
+from keelfs.base.errors import ClientError
 from keelfs.client.attr import size_of
 from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
 from keelfs.core import codec, keys
@@ -235,6 +236,23 @@ async def test_a_mirror_that_has_lost_changes_forwards_no_new_writer(
         with capture_logs() as logs:
             assert await refusal(open_file(await connect(mirror, clients), b"other")) == errno.EROFS
         assert "the source has lost changes that this mirror has" in str(logs)
+
+
+@pytest.mark.full
+async def test_a_mirror_that_cannot_catch_up_does_not_fence_its_source(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "old") as site:
+        async with site.server.resources.pressure.paused():
+            clone_disk(tmp_path / "old", tmp_path / "new")
+        await site.make_volume("lost")
+        create_mirror_data(site, tmp_path / "mirror")
+    async with (
+        bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin) as source,
+        bucket.served(tmp_path / "mirror") as mirror,
+    ):
+        await until(lambda: mirror.server.leader_state.follower.source_report.needs_copy)
+        with pytest.raises(ClientError, match="nothing was promoted"):
+            await ask(mirror, lambda client: client.promote_mirror(force=False))
+        assert not (await (await source.peer()).create(b"still writable")).errno
 
 
 async def test_a_mount_that_was_idle_since_the_fork_keeps_its_session(tmp_path: Path, bucket: Bucket) -> None:
