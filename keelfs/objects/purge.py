@@ -25,7 +25,7 @@ _OF_NESTED_STORE: Final = re.compile(r"(.+/)?_backups/|.+/(chunks|shared)/")
 
 
 def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
-    """Delete the objects below a volume's prefixes, and return their number. `uuid` is the volume's uuid.
+    """Delete the objects below a volume's prefixes, and return their number without the marks. `uuid` is the volume's uuid.
 
     Raises ClientError. A repeated call continues the deletion.
     """
@@ -39,7 +39,7 @@ def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentia
             keys = iter(_deletable(store, prefix))
             while batch := list(islice(keys, _BATCH)):
                 store.delete(batch)
-                removed += len(batch)
+                removed += sum(not sharing.is_mark(key) for key in batch)
     except ObjectStoreError as error:
         raise ClientError(
             f"the volume is destroyed, but only {removed} of its objects were removed from {store.url}: {error}. "

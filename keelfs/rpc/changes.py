@@ -142,7 +142,8 @@ class Changes:
                 cursors.decode(after)
             except ValueError as error:
                 client.close()
-                raise ClientError(str(error), exit_code=ExitCode.USAGE, errno=_errno.EINVAL) from None
+                invalid = ClientError(str(error), exit_code=ExitCode.USAGE, errno=_errno.EINVAL)
+                raise WatchRefused(invalid, Refusal.BAD_CURSOR, {}) from None
         self._client = client
         self._base_request: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
         self._patience_s = patience_s

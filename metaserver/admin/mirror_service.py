@@ -96,12 +96,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if fence is not None:
             reply.handing_over = bool(fence.former_store)
             reply.replaced_by, reply.replaced_by_cluster = fence.source, fence.cluster
-            # If the former source was forced to become the owner again (`_take_back`), it has none of the changes that this
-            # cluster made after its promotion.
-            took_back = (
-                predecessor is not None and predecessor.cluster == fence.cluster and not (fence.index or reply.handing_over)
-            )
-            reply.replaced_at = predecessor.at if predecessor is not None and took_back else fence.index or fence.at - 1
+            reply.replaced_at = fence.index or fence.at - 1
         return reply
 
     @answering

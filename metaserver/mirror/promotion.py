@@ -86,7 +86,12 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     """
     # Check before logging, because mirrors stop at a fence even if it was refused.
     succession.require_newer(resources.store, owner.epoch)
-    op = ops.Fence(owner.epoch, owner.cluster, owner.admins, owner.index, owner.digest, owner.clients)
+    index, predecessor = owner.index, succession.predecessor(resources.store)
+    # A mirror that is not promoted yet (`at` is 0) will get all records. But a former source that was forced to be the owner
+    # again has none since this cluster's own promotion.
+    if owner.at and not index and predecessor is not None:
+        index = predecessor.at
+    op = ops.Fence(owner.epoch, owner.cluster, owner.admins, index, owner.digest, owner.clients)
     result = await log_alone(resources, op, resources.time.steady_ns())
     if result.count:
         _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.admins)

@@ -198,7 +198,10 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
 def _store_fields(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
     """The status of the mirror's own store."""
     yield "store", f"{reply.store}, for {', '.join(reply.only) or 'all volumes'}"
-    coverage = f"all up to index {reply.data_index}, {reply.data_lag_ms / 1000:g} s behind" if reply.data_index else "not all"
+    lag = f"{reply.data_lag_ms / 1000:g} s behind"
+    if reply.trouble:  # the source may have been idle
+        lag = f"up to {lag}"
+    coverage = f"all up to index {reply.data_index}, {lag}" if reply.data_index else "not all"
     yield "data there", coverage
     yield "pending", size_text(reply.pending_bytes)
     if reply.lost_blocks:

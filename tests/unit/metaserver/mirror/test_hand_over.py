@@ -154,6 +154,21 @@ async def test_a_mirror_is_fenced_if_it_takes_over_after_the_source_reclaimed_ow
         await until(lambda: east.server.leader_state.predecessor.fenced)  # west has replied that it is only a mirror
         may_log.set()
         await until(lambda: succession.fence(west.server.store), "only one site to accept writes")
+        assert (await status(west)).replaced_at == succession.predecessor(west.server.store).at
+
+
+async def test_a_promotion_of_the_former_owner_reports_no_change_as_lost_that_it_has(tmp_path):
+    async with sites(tmp_path, "west") as (east, west):
+        await report_copied(west)
+        await hand_over(east, west)
+        await equal(west, east)
+        await west.make_volume("kept")
+        kept_index = west.server.store.index_applied
+        await promotion.fence(
+            west.server.resources, changelog_pb2.StandingReply(epoch=2, cluster=east.server.cluster_id, admins=east.admin)
+        )
+        await until(lambda: west.server.leader_state)
+        assert (await status(west)).replaced_at >= kept_index
 
 
 async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monkeypatch):
