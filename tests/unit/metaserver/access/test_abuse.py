@@ -68,10 +68,10 @@ async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(
 async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path: Path) -> None:
     async with secured(tmp_path) as site, admin_connection(site.admin) as admin:
         scene = await Scene().build(site)
-        after = site.server.store.index_applied
+        cursor = (await admin.ok("Changelog.Stat")).cursor
         await scene.admin.create(b"evil", scene.own.dir)
         await admin.ok("Admin.RemoveTree", volume="vol", path=b"home/dir")
-        assert "/home/dir/evil" in [change.path for change in await changes(admin, volume="vol", path="home", after=after)]
+        assert "/home/dir/evil" in [change.path for change in await changes(admin, volume="vol", path="home", cursor=cursor)]
 
 
 async def test_a_read_only_mirror_cannot_impersonate_another_mirror_or_an_admin(tmp_path: Path) -> None:
