@@ -72,7 +72,8 @@ class ChangeReader:
         if history.compare(self._txn, cursor.position) is not Standing.KNOWN:
             raise other_history(self._txn, cursor, self._cursors)
         start = await places.locate(self._log, cursor)
-        if start.after < await self._arrival():
+        # A cursor that knows of the move may be from a mirror, whose records begin earlier because each has several entries.
+        if not cursor.volume and start.after < await self._arrival():
             raise await self._moved()
         self._start, self.after, self._place = start, start.after, cursor
         if self._lacks_paths():
@@ -194,7 +195,7 @@ class ChangeReader:
 def other_history(txn: ReadTxn, cursor: Cursor, cursors: Cursors | None = None) -> AdminError:
     """Return the error for a cursor whose position the state lacks. With `cursors`, it says where a reader can continue."""
     problem = f"the reader has seen changes up to position {cursor.position}, which this cluster does not have"
-    cause = "it was restored, promoted by force, or started from an old disk"
+    cause = "it was restored, promoted without its source, or started from an old disk"
     last = places.parting(txn, cursor)
     if last is None:
         if len(cursor.earlier) < EARLIER_MAX:

@@ -448,8 +448,9 @@ async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up
         monkeypatch.setattr(following, "_apply_batch", apply_in_turn)
         async with feed(east) as stub:
             batches = stub.Follow(changelog_pb2.FollowRequest(after=east.server.store.index_applied))
-            for name in "abc":
+            for name in "abcdefghij":  # the source may join neighbours into one batch
                 await mkdir(peer, name)
+                await let_pass_async(2 * changelog_service.GATHER_S, "the end of a batch")
                 while not (await batches.read()).last:
                     pass
         asking = asyncio.create_task(is_up_to_date(west))
