@@ -16,7 +16,7 @@ COMPILE := $(LOCK) pyproject.toml
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel package-tree deb rpm chart packages needs-root setup-dist setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system file-io kernels setup-kernels upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel package-tree deb rpm chart packages needs-root setup-dist setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system file-io kernels setup-kernels upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-tools bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 ##@ Getting started
 
@@ -158,6 +158,9 @@ bench-job: setup-dev ## a training job on up to 32 real mounts against JuiceFS, 
 
 bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
 	$(BIN)/python -m bench.io500 --record $(PEERS)
+
+bench-tools: setup-dev ## tar, cp, rsync, rclone, git, uv, rm and ls against JuiceFS, with distant servers; updates docs/benchmarks.md
+	$(BIN)/python -m bench.tools --record $(PEERS)
 
 bench-dlio: setup-dev $(DLIO)/.ready ## the workloads of MLPerf Storage against JuiceFS; needs Open MPI; updates docs/benchmarks.md
 	$(BIN)/python -m bench.dlio --record $(PEERS)

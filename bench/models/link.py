@@ -1,4 +1,4 @@
-"""The link between the store and all other hosts: one rate in each direction, shared by all, and a round trip of 25 ms.
+"""The link between the store and all other hosts: one rate in each direction, shared by all, and a fixed round trip.
 
 The other hosts reach each other without a limit or a delay. A mount on the store's own host has no delay to the store or to
 the metadata.
@@ -21,15 +21,25 @@ from jepsen.network import Lab, enter
 STORE: Final = "store"  # a host
 META: Final = "meta"  # the host of the metadata
 ROUND_TRIP_S: Final = 0.025
-DELAY_COMMAND: Final = (sys.executable, "-m", "bench.models.delay", str(ROUND_TRIP_S))
 _MTU: Final = "9000"  # as in the networks of clouds
 _STREAMS: Final = 8
 _SLOW_START_S: Final = 0.7
 _STEADY_S: Final = 1.0
 
 
+def delay_command(round_trip_s: float) -> list[str]:
+    """Return the command that holds back the packets that a host has queued."""
+    return [sys.executable, "-m", "bench.models.delay", str(round_trip_s)]
+
+
+def queue_packets(lab: Lab, host: str, *, except_from: str) -> None:
+    """Queue the TCP packets that reach `host`, for the `delay_command` that runs there."""
+    delayed = ("-i", "eth0", "!", "-s", lab.address[except_from], "-p", "tcp")
+    run([*lab.prefix(host), "iptables", "-w", "-A", "INPUT", *delayed, "-j", "NFQUEUE", "--queue-num", str(QUEUE)])
+
+
 class Link:
-    """Shapes and measures the link to the store. DELAY_COMMAND must run on the store's host, or no packet reaches it."""
+    """Shapes and measures the link to the store. A `delay_command` must run on the store's host, or no packet reaches it."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
@@ -38,8 +48,7 @@ class Link:
             self._on(host, "ip", "link", "set", "eth0", "mtu", _MTU)
             # Use CUBIC, Linux's default congestion control, regardless of this machine's setting.
             self._on(host, "ip", "route", "replace", f"{address.rpartition('.')[0]}.0/24", "dev", "eth0", "congctl", "cubic")
-        delayed = ("-i", "eth0", "!", "-s", lab.address[META], "-p", "tcp")
-        self._on(STORE, "iptables", "-w", "-A", "INPUT", *delayed, "-j", "NFQUEUE", "--queue-num", str(QUEUE))
+        queue_packets(lab, STORE, except_from=META)
 
     def _on(self, host: str, *command: str) -> str:
         return run([*self._lab.prefix(host), *command])

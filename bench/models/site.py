@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from bench import colleague
 from bench.models import jobs
-from bench.models.link import DELAY_COMMAND, META, STORE, Link
+from bench.models.link import META, ROUND_TRIP_S, STORE, Link, delay_command, queue_packets
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
 from jepsen.network import Lab, why_unavailable
@@ -29,7 +29,6 @@ VOLUME: Final = "models"
 KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing else reaches
 CACHE_MIB: Final = 10240
 _MINIO: Final = "minio-server=2025.01.20.14.49.07"
-_KEELFS: Final = (sys.executable, "-m", "keelfs")
 ENVIRONMENT: Final = {
     **dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"), KEY),
     "AWS_EC2_METADATA_DISABLED": "true",
@@ -49,6 +48,9 @@ class Settings:
     minio: str = ""
     juicefs: str = ""
     mount_options: Sequence[str] = ()  # of every KeelFS mount
+    store_round_trip_s: float = ROUND_TRIP_S
+    server_round_trip_s: float = 0.0
+    checkout: Path = Path(__file__).resolve().parents[2]  # the KeelFS to measure
 
     def size(self, mib: int) -> int:
         """Scale a file size of `mib` MiB, and return it in bytes, rounded to whole 4 MiB blocks."""
@@ -76,6 +78,7 @@ class Site:
         self._roles: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
         self._logs: dict[Path, Path] = {}  # by mountpoint
         self._path_count = 0
+        self._keelfs = ("env", f"PYTHONPATH={settings.checkout}", sys.executable, "-P", "-m", "keelfs")
         self.link = Link(lab)
         self.link.limit(settings.link_mbit)
         self._start_servers()
@@ -84,7 +87,10 @@ class Site:
 
     def _start_servers(self) -> None:
         os.environ.update(ENVIRONMENT)
-        delay = self.start("link", STORE, DELAY_COMMAND)
+        self._start_delay(STORE, self.settings.store_round_trip_s)
+        if self.settings.server_round_trip_s:
+            queue_packets(self.lab, META, except_from=STORE)
+            self._start_delay(META, self.settings.server_round_trip_s)
         certs, address = self.home / "certs", self.lab.address[META]
         make_missing(certs, "admin", ["server"], [address])
         os.environ.update(
@@ -92,10 +98,13 @@ class Site:
         )
         serving = ["server", f"--data={self.home}/meta", f"--listen={address}:7420", "--rehearsal-interval=0s"]
         identity = [f"--tls-ca={certs}/ca.crt", f"--tls-cert={certs}/server.crt", f"--tls-key={certs}/server.key"]
-        server = self.start("metadata", META, [*_KEELFS, *serving, *identity])
+        server = self.start("metadata", META, [*self._keelfs, *serving, *identity])
         self.endpoint, self.objects = self.start_store(9000)
-        wait_until(lambda: "ready" in delay.read_text(), "the link does not start", delay)
         self.await_port(META, 7421, server)
+
+    def _start_delay(self, host: str, round_trip_s: float) -> None:
+        log = self.start("link", host, delay_command(round_trip_s))
+        wait_until(lambda: "ready" in log.read_text(), "the link does not start", log)
 
     def start_store(self, port: int, *, tls: bool = False) -> tuple[str, Path]:
         """Start MinIO. Returns its endpoint and its directory. With `tls`, the cluster's CA signs its certificate."""
@@ -139,7 +148,7 @@ class Site:
             self._stack = outer
 
     def keelfs(self, host: str, *words: object) -> str:
-        return run([*self.lab.prefix(host), *_KEELFS, *map(str, words)])
+        return run([*self.lab.prefix(host), *self._keelfs, *map(str, words)])
 
     def url(self, volume: str) -> str:
         return f"keel://{self.lab.address[META]}:7420/{volume}"
@@ -152,7 +161,14 @@ class Site:
 
     def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME, cache: Path | None = None) -> list[Path]:
         """Mount KeelFS on each host, and return the mountpoints. Each mount gets an empty cache unless `cache` is given."""
-        command = [*_KEELFS, "mount", f"--cache-size={CACHE_MIB}MiB", *self.settings.mount_options, *options, self.url(volume)]
+        command = [
+            *self._keelfs,
+            "mount",
+            f"--cache-size={CACHE_MIB}MiB",
+            *self.settings.mount_options,
+            *options,
+            self.url(volume),
+        ]
         return self.mount_with(hosts, lambda cache_dir: [*command, f"--cache-dir={cache_dir}"], cache)
 
     def mount_with(
