@@ -159,7 +159,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def compare(options: argparse.Namespace) -> None:
-    with running(Settings(**{name: getattr(options, name) for name in Settings.__dataclass_fields__})) as site:
+    with running(Settings.of(options)) as site:
         print(site.conditions(), file=sys.stderr)
         experiment = Experiment(site, Dlio(options.python))
         rows = [row for training in TRAININGS if training.name in options.parts for row in experiment.training(training)]

@@ -38,7 +38,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def compare(options: argparse.Namespace) -> None:
-    settings = Settings(**{name: getattr(options, name) for name in Settings.__dataclass_fields__})
+    settings = Settings.of(options)
     results: dict[str, list[figures.Figure]] = {}
     try:
         with running(settings) as site:

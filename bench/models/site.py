@@ -5,6 +5,7 @@ MinIO keeps its objects in memory (/dev/shm), so that it does not compete with t
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 import shutil
@@ -51,6 +52,11 @@ class Settings:
     store_round_trip_s: float = ROUND_TRIP_S
     server_round_trip_s: float = 0.0
     checkout: Path = Path(__file__).resolve().parents[2]  # the KeelFS to measure
+
+    @classmethod
+    def of(cls, options: argparse.Namespace) -> Settings:
+        """Take each setting from the option of the same name, if there is one."""
+        return cls(**{name: value for name, value in vars(options).items() if name in cls.__dataclass_fields__})
 
     def size(self, mib: int) -> int:
         """Scale a file size of `mib` MiB, and return it in bytes, rounded to whole 4 MiB blocks."""

@@ -18,10 +18,11 @@ from bench import colleague, metadata, scenario
 from bench.programs import BenchError, run
 
 _UV: Final = "$IN/uv -q --no-config --cache-dir cache pip install --offline --python $IN/python $IN/numpy-*.whl --target"
-_SAME_TREE: Final = "diff -r $IN/tree tree"
-_SAME_NUMPY: Final = "diff -r $IN/packages/numpy env/numpy"
+_SAME_TREE: Final = "diff -rq $IN/tree tree"
+_SAME_NUMPY: Final = "diff -rq $IN/packages/numpy env/numpy"
 _EMPTY: Final = 'test -z "$(ls -A)"'
 _EMPTY_DIRECTORIES: Final = 600
+_MKDIR: Final = f"mkdir $(seq {_EMPTY_DIRECTORIES})"
 _THREADS: Final = 16
 _FILES_PER_THREAD: Final = 200
 
@@ -51,9 +52,9 @@ TOOLS: Final = (
     Workload("uv", "uv copies numpy from its cache", f"{_UV} env --link-mode copy", _SAME_NUMPY, prepare=f"{_UV} first"),
     Workload("ls", "`ls -lR` of numpy", "ls -lR numpy >/dev/null", prepare="cp -r $IN/packages/numpy ."),
     Workload("rm", "`rm -r` of numpy", "rm -r numpy", _EMPTY, prepare="cp -r $IN/packages/numpy ."),
-    Workload(
-        "rm", f"`rmdir` of {_EMPTY_DIRECTORIES} directories", "rmdir *", _EMPTY, prepare=f"mkdir $(seq {_EMPTY_DIRECTORIES})"
-    ),
+    Workload("rm", f"`rmdir` of {_EMPTY_DIRECTORIES} directories", "rmdir *", _EMPTY, prepare=_MKDIR),
+    Workload("rm", f"`mkdir` of {_EMPTY_DIRECTORIES} directories", _MKDIR, directory="own"),
+    Workload("rm", "`rmdir` of them, by the same mount", "rmdir *", _EMPTY, directory="own"),
 )
 
 
