@@ -106,6 +106,24 @@ def runs(place: Place) -> Check:
     return check
 
 
+def removed_trees(place: Place) -> Check:
+    """The first mount removes directories under leases that it has requested ahead. The other mount uses those that remain."""
+
+    def check(place: Place) -> None:
+        for number in range(24):
+            (place.there / "trees" / str(number) / "/".join("abc"[: number % 4 * (number >= 12)])).mkdir(parents=True)
+        for number in range(1, 22):
+            shutil.rmtree(place.here / "trees" / str(number))
+        for kept in ("0", "22/a", "23/a/b"):
+            (place.there / "trees" / kept / "new").write_bytes(b"new")
+            assert (place.here / "trees" / kept / "new").read_bytes() == b"new"
+        assert sorted(os.listdir(place.there / "trees")) == ["0", "22", "23"]
+        shutil.rmtree(place.here / "trees")
+        assert not (place.there / "trees").exists()
+
+    return check
+
+
 def packs(place: Place) -> Check:
     """Small files in a new directory share an object, most of which is unused afterwards. `file` gets a range of it."""
     folder = place.here / "packed"
@@ -932,6 +950,7 @@ def assert_quota_refuses_growth(place: Place, path: Path) -> None:
 FEATURES: Final[tuple[Feature, ...]] = (
     leases,
     runs,
+    removed_trees,
     packs,
     spilled_data,
     small_attributes,

@@ -59,11 +59,14 @@ class Demand:
         self._tree_directories = 0  # counts down from TREE_DIRECTORIES
         self._tree_until_s = -math.inf
 
-    def count(self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool = False) -> int:
+    def count(
+        self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool = False, is_in_tree: bool = False
+    ) -> int:
         """Count a change in a directory without a lease, and decide whether to request one.
 
         Return the largest number of entries that is worth loading, or 0 if no lease should be requested. `saves_lease` means
-        that the change also involves a leased directory, which the mount would otherwise have to return.
+        that the change also involves a leased directory, which the mount would otherwise have to return. `is_in_tree` means
+        that the change is a removal below a pruned directory (tree_removal.py).
         """
         history, now_s = self._history(ino), self._clock()
         if now_s < history.contended_until_s:
@@ -80,7 +83,9 @@ class Demand:
             # A job that removes its previous checkpoint, and then its marker, must not claim the directory of all checkpoints.
             may_ask_early &= history.removals > int(loses_subdirectory)
             may_be_in_tree &= history.removals == 1
-        if may_ask_early and may_be_in_tree:
+        if is_in_tree and history.needed == CHANGES_MIN:
+            entries_max = _ANY_SIZE
+        elif may_ask_early and may_be_in_tree:
             self._tree_directories -= 1
             entries_max = _ANY_SIZE
         elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):
@@ -109,6 +114,10 @@ class Demand:
             self._histories.drop(ino)
             self._tree_directories = TREE_DIRECTORIES
             self._tree_until_s = self._clock() + IN_A_ROW_S
+
+    def is_contended(self, ino: int) -> bool:
+        history = self._histories.peek(ino)
+        return history is not None and self._clock() < history.contended_until_s
 
     def has_changed(self, ino: int) -> bool:
         """Whether this is a directory that the mount has changed lately."""

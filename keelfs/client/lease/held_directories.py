@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Iterable
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
 from keelfs.client.lease.partial_directories import RESOLVED_MAX
 from keelfs.client.lease.rotation import Rotation
+from keelfs.client.lease.tree_removal import TreeRemoval
 from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does
@@ -53,6 +55,14 @@ _MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 _log = get_logger(__name__)
 
 
+class _Purpose(Enum):
+    """Why a lease is requested."""
+
+    REMOVAL = auto()
+    OTHER_CHANGE = auto()
+    AHEAD = auto()  # for removals that are likely to follow (tree_removal.py)
+
+
 class HeldDirectories:
     """The leases of one mount."""
 
@@ -62,6 +72,7 @@ class HeldDirectories:
         self.demand = Demand(time.monotonic)
         self.bulk = self.demand.bulk
         self.rotation = Rotation(link)
+        self.tree_removal = TreeRemoval(self.state, time.monotonic)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
         self.live_gate = 0  # like `gate`, but ignores inodes that left because they were removed
@@ -74,6 +85,7 @@ class HeldDirectories:
         # Marks inodes whose watches end, so that leases in flight can be recognized as stale.
         self._unwatched: Overtakes[int] = Overtakes()
         self.may_spill = False  # whether a pack's data may go into the metadata if its upload fails
+        self.is_ending = False  # the mount is about to end, so it returns the leases that still arrive
         self._link = link
         self._idle_check = Alarm(self._return_idle)
         self._stream: object | None = object()  # identifies the current stream; leases and recalls end with it
@@ -97,18 +109,27 @@ class HeldDirectories:
             entries_max, is_partial = 0, True
             is_worthwhile = is_removal or self.bulk.covers(ino)
         else:
+            in_tree = is_removal and self.tree_removal.is_pruning(self.state.subdirectories.get(ino, 0))
             entries_max = self.demand.count(
-                ino, saves_lease=saves_lease, is_removal=is_removal, loses_subdirectory=loses_subdirectory
+                ino, saves_lease=saves_lease, is_removal=is_removal, loses_subdirectory=loses_subdirectory, is_in_tree=in_tree
             )
             is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
             is_worthwhile = entries_max > 0
         if is_worthwhile:
-            self._touched[ino] = set()
-            self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max, is_partial))
+            self._request(ino, entries_max, is_partial, _Purpose.REMOVAL if is_removal else _Purpose.OTHER_CHANGE)
 
-    async def _acquire(self, ino: int, entries_max: int, is_partial: bool) -> None:
+    def _request(self, ino: int, entries_max: int, is_partial: bool, purpose: _Purpose) -> None:
+        self._touched[ino] = set()
+        self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max, is_partial, purpose))
+
+    def _request_ahead(self, directories: dict[int, int]) -> None:
+        for ino, entries_max in directories.items():
+            if ino not in self.acquiring and ino != self.rotation.directory and not self.demand.is_contended(ino):
+                self._request(ino, entries_max, False, _Purpose.AHEAD)
+
+    async def _acquire(self, ino: int, entries_max: int, is_partial: bool, purpose: _Purpose) -> None:
         try:
-            if not entries_max and not await self.rotation.await_quantum():  # only a rotation asks for no entries
+            if is_partial and not entries_max and not await self.rotation.await_quantum():  # only a rotation asks for that
                 return
             # The lease brings the service's records, which must include this mount's changes under earlier leases. `live_gate`
             # is enough, because the service refuses a directory that this mount has removed.
@@ -118,7 +139,11 @@ class HeldDirectories:
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             tick = self._unwatched.tick
             response = await self._link.sender.send(request, change=False)
-            self._take(response.lease, self._touched[ino], tick, is_bulk=self.bulk.covers(ino))
+            self._take(
+                response.lease, self._touched[ino], tick, is_bulk=purpose is not _Purpose.AHEAD and self.bulk.covers(ino)
+            )
+            if purpose is not _Purpose.OTHER_CHANGE:
+                self._request_ahead(self.tree_removal.after_lease(ino, is_awaited=purpose is _Purpose.REMOVAL))
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
@@ -230,7 +255,7 @@ class HeldDirectories:
             # request, or be about to, for a removal that is still in the journal.
             is_outdated |= lease.ino in self._invalidated or self.journal.reached(self._trash_gate) is not None
         # Local changes must not be made until a failed journal has been replayed.
-        if is_outdated or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
+        if is_outdated or self.is_ending or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.attachment.settings

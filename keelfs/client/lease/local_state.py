@@ -162,7 +162,7 @@ class LocalState:
         self.inodes: set[int] = set()
         self.in_trash: set[int] = set()  # inodes whose lease allows only removals (Lease.in_trash)
         # Subdirectories that were loaded as entries of leased directories, excluding the trash and removed directories.
-        self.subdirectories: set[int] = set()
+        self.subdirectories: dict[int, int] = {}  # the parent of each
         self.names: dict[int, bytes] = {}  # one name for each inode, to report which file was set aside
         self.version = 0
         self.has_limits = False  # False guarantees that no leased directory is under a quota
@@ -267,7 +267,7 @@ class LocalState:
                 if keys.inode(ino) in records:
                     self.names[ino] = name
                 elif kind == DIRECTORY_TYPE and name != trash.NAME:
-                    self.subdirectories.add(ino)
+                    self.subdirectories[ino] = parent
             elif not key.startswith(keys.ACL):
                 store.put(key, value)
 
@@ -291,7 +291,7 @@ class LocalState:
             del self.levels[ino]
             self.idle.discard(ino)
             self.for_removals.discard(ino)
-            self.subdirectories.discard(ino)
+            self.subdirectories.pop(ino, None)
             if not self.directories:
                 self.owners = None
             self.partial.end(ino)
@@ -330,7 +330,7 @@ class LocalState:
         for key, value in listing:
             child, _, name = codec.decode_listing(value)
             directory.delete_entry(self.store, ino, name, keys.number_at(key, 9))
-            self.subdirectories.discard(child)
+            self.subdirectories.pop(child, None)
             if child in self.inodes and child not in self.directories:
                 dropped += self.drop(child)
         return dropped

@@ -86,6 +86,7 @@ class Router:
         self.journal.batcher.released(ino)
 
     def return_leases(self) -> None:
+        self.held.is_ending = True
         self.held.return_all()
 
     def write_back_bytes(self, ino: int) -> int:
@@ -237,7 +238,8 @@ class Router:
         if kind in _CREATING:
             self.held.bulk.note_created(footprint.parents(kind, message)[0], ino, is_directory=kind == "mkdir")
         elif kind in REMOVALS:
-            self.held.demand.note_removal(footprint.parents(kind, message)[0])
+            self.held.demand.note_removal(message.parent)
+            self.held.tree_removal.note_removal(message.parent, is_directory=kind == "rmdir")
         else:
             self.held.bulk.note_changed(ino)
 
@@ -293,8 +295,8 @@ class Router:
 
     async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
         await self.held.fetch(kind, getattr(request, kind), named)
-        # In the trash, allow another lease request, because the loaded name may turn out to be a subdirectory.
-        return await self._route(request, may_acquire=named[0] in self.state.in_trash)
+        # The loaded name may be a subdirectory. Removing it at the service would end the lease on its parent.
+        return await self._route(request, may_acquire=kind == "rmdir" and named[0] in self.state.directories)
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
         """Return the cost of a local change in bytes. All unanswered changes together may cost footprint.WINDOW_BYTES.
