@@ -523,7 +523,8 @@ class Listings:
         """Make a lookup also request the first chunk and the cookie, if `looked_up` can use them."""
         if self._prefetches and not self._cache.always_asks:
             lookup.first_chunk = self._credit.pays_for_chunks and self._uses_chunks
-            lookup.cookie = self._credit.has_failed(directory.credit)
+            # A program that has the directory open may be `ls -l`, whose cached listing another mount's changes have ended.
+            lookup.cookie = self._credit.has_failed(directory.credit) or directory.ino in self._in_kernel
 
     def looked_up(self, directory: CachedDirectory, ino: int, response: pb.Response) -> None:
         """Cache the chunk in a lookup's answer, and prefetch the next entries if the program follows the listing's order."""
