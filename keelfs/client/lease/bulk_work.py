@@ -73,6 +73,7 @@ class BulkWork:
         self._clock = clock
         self._trees: Recent[int, _Tree] = Recent(_TREES_MAX)
         self._new_files: Recent[int, tuple[_Tree, float]] = Recent(_NEW_FILES_MAX)  # with the time of their creation
+        self._last_directory = 0  # of the last create
 
     def covers(self, directory: int) -> bool:
         """Return whether bulk work is going on in a directory. Call `note_request` first."""
@@ -91,6 +92,16 @@ class BulkWork:
             tree = parent
         return False
 
+    def note_written_back(self, directory: int, recalled_s: float) -> None:
+        """Record that the write-back for a directory's recall is over. Programs have waited for it, so it was no pause.
+
+        That includes a program in a subdirectory, whose paths lead through the directory. It helps no tree to become bulk work.
+        """
+        now_s = self._clock()
+        innermost = filter(None, map(self._trees.peek, (directory, self._last_directory)))
+        for tree in {tree for inner in innermost for tree in (inner, *inner.above) if tree.creates >= BULK_FILES}:
+            tree.active_s = min(tree.active_s + now_s - recalled_s, now_s)
+
     def note_request(self, directory: int) -> None:
         """Record that a program asks for a change of names in a directory, perhaps after a pause."""
         if (innermost := self._trees.get(directory)) is None:
@@ -105,7 +116,7 @@ class BulkWork:
         now_s, branch = self._clock(), 0
         if (innermost := self._trees.get(directory)) is None:
             self._trees.put(directory, innermost := _Tree(directory, began_s=now_s))
-        trees = (innermost, *innermost.above)
+        trees, self._last_directory = (innermost, *innermost.above), directory
         for tree in trees:
             tree.count(branch, now_s)
             branch = tree.ino

@@ -1,9 +1,12 @@
 """Decides when a mount asks for the lease on an existing directory.
 
 A mount asks during bulk work (bulk_work.py), and after a few removals in a row. A directory is *contended* if other mounts
-change it or cause recalls of its lease. The mount then waits for a quiet time before it asks, and that time doubles with each
-recall. So mounts that take turns in a directory do not pass a lease back and forth. After a refusal, the mount asks again when
-it has made twice as many changes.
+change it. The mount then waits for a quiet time before it asks, so mounts that take turns in a directory do not pass a lease
+back and forth.
+
+After a recall, the mount makes a few changes without the lease, which lets a reader such as `ls` finish, and then asks again.
+If it is refused, or the lease is recalled before it has paid off, the mount asks again when it has made twice as many changes.
+So readers that never stop cause few recalls, and the mount is without its lease for at most about twice as long as they read.
 
 A lease loads the directory's entries. Removals make use of these entries, so a series of removals justifies leasing a directory
 of any size. A mount that has emptied and removed a directory is probably removing a tree. In the next few directories, it
@@ -28,9 +31,12 @@ CHANGES_MAX: Final = 1024
 #: After this long without a change in a directory, the count of its changes starts again.
 IN_A_ROW_S: Final = 1.0
 QUIET_S: Final = 2.0
-QUIET_MAX_S: Final = 60.0
 #: Loading this many entries costs about as much as one change at the service. A large directory needs more changes first.
 ENTRIES_PER_CHANGE: Final = 32
+#: After this many changes, a lease has saved more than its grant and its recall cost.
+PAID_OFF_CHANGES: Final = 8
+#: After the recall of a lease that has paid off, the mount asks again at this change. With CHANGES_MIN it might ask at once.
+RECALLED_CHANGES: Final = CHANGES_MIN + 1
 #: After the mount has removed a directory, it asks for a lease at the first removal in each of this many further directories.
 #: One would not be enough, because `rm -r` may enter several directories before it removes the next.
 TREE_DIRECTORIES: Final = 8
@@ -44,7 +50,7 @@ class _History:
     changes: int = 0
     removals: int = 0  # the number of consecutive removals
     changed_s: float = -math.inf
-    quiet_s: float = 0.0
+    leased_changes: int = 0  # the changes under a lease since the last recall
     contended_until_s: float = -math.inf
 
 
@@ -129,14 +135,21 @@ class Demand:
         history.changes = history.removals = 0
         history.contended_until_s = max(history.contended_until_s, self._clock() + QUIET_S)
 
+    def note_leased_change(self, ino: int) -> None:
+        """Count a change of names that the mount has made under the directory's lease."""
+        if (history := self._histories.peek(ino)) is not None:
+            history.leased_changes += 1
+
     def recalled(self, ino: int) -> None:
-        """Back off from a directory that was recalled for another mount. The backoff doubles with each recall."""
-        history, now_s = self._history(ino), self._clock()
-        if now_s > history.contended_until_s + QUIET_MAX_S:
-            history.quiet_s, history.needed = QUIET_S, CHANGES_MIN
-        else:
-            history.quiet_s = min(max(2 * history.quiet_s, QUIET_S), QUIET_MAX_S)
-        history.changes, history.removals, history.contended_until_s = 0, 0, now_s + history.quiet_s
+        """Decide after how many changes to ask again for a directory that was recalled for another mount.
+
+        If that mount changes the directory, `changed_elsewhere` follows.
+        """
+        history = self._history(ino)
+        has_paid_off = history.leased_changes >= PAID_OFF_CHANGES
+        history.needed = RECALLED_CHANGES if has_paid_off else max(history.needed, RECALLED_CHANGES)
+        history.changes = history.removals = history.leased_changes = 0
+        history.changed_s = self._clock()  # or the time under the lease would count as a pause
 
     def _history(self, ino: int) -> _History:
         history = self._histories.get(ino)

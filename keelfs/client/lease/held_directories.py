@@ -313,6 +313,7 @@ class HeldDirectories:
             # Recalls are routine in a rotation, so they are no reason to back off.
             if target != self.rotation.directory:
                 self.demand.recalled(target)
+                self.journal.when_answered(self.journal.last, partial(self.bulk.note_written_back, target, time.monotonic()))
             self.hand_over((target,))
         # Speed up the journal, because the reply waits for it. If the slow upload of a pack delayed the reply for a lease
         # period, the leader would revoke the lease.

@@ -403,6 +403,8 @@ class Router:
         parent = result.parent
         acl_bytes = parent.attribute_bytes if parent is not None and (parent.acl or parent.default_acl) else 0
         self.journal.add(LocalChange(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
+        if parent is not None:
+            self.held.demand.note_leased_change(parent.ino)
         if parent is not None and parent.ino in state.idle:
             made = request.mkdir.ino if kind == "mkdir" else 0
             self.held.note_local_change(parent.ino, is_removal=kind in REMOVALS, made=made)

@@ -137,6 +137,20 @@ def test_after_a_hiccup_bulk_work_regains_its_whole_tree(mount: Mount, pause_s: 
     assert bool(mount.bulk) == resumes
 
 
+@pytest.mark.parametrize("is_parent", [False, True])
+@pytest.mark.parametrize(("files", "pause_s", "is_bulk"), [(128, 0.1, True), (128, 0.25, False), (127, 0.1, False)])
+def test_the_write_back_for_a_recall_does_not_interrupt_bulk_work(
+    mount: Mount, is_parent: bool, files: int, pause_s: float, is_bulk: bool
+) -> None:
+    directory = mount.fill(mount.mkdir(TOP), files)
+    recalled_s = mount.now_s
+    mount.now_s += 0.9
+    mount.demand.bulk.note_written_back(TOP if is_parent else directory, recalled_s)
+    mount.now_s += pause_s
+    mount.fill(directory, 2)
+    assert bool(mount.bulk) == is_bulk
+
+
 def test_only_removals_in_a_row_earn_a_lease(mount: Mount) -> None:
     for _ in range(20):
         assert not mount.remove(TOP)
