@@ -13,6 +13,8 @@ from keelfs.client.cache import dir_cache, lookahead
 from keelfs.client.cache.prefetch_credit import FIRST_PAGE, REFILL_PER_HIT, UNPAID_MISSES
 from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import walk
+from tests.kit.client.local_mount import USER, Kernel
 from tests.kit.servers.stream_peer import ino_of
 from tests.unit.client.lease_scene import Scene, scene
 
@@ -91,3 +93,24 @@ async def test_a_walk_takes_one_request_for_each_small_directory(reader: Reader,
     paths = [path for number in range(12) for path in await reader.fill(f"d{number}", files)]
     await reader.use(paths[: 4 * files])
     assert (await reader.use(paths[4 * files :]))["requests"] == 8
+
+
+@pytest.mark.full
+async def test_a_long_listing_needs_no_lookup_for_each_file_while_another_mount_writes(tmp_path: Path) -> None:
+    """Regression: once the changes had ended its watch, `ls -l` asked for each of the remaining files."""
+    async with scene(tmp_path) as both:
+        reader, writer = Reader(both), await both.harness.peer()
+        paths, ino = await reader.fill("d", 1000), await both.one.ino("d")
+        both.one.fs.attach_kernel(Kernel())
+        both.one.fs.listings.opendir(ino, USER)
+        await walk(both.one.fs, ino)
+        requests = created = 0
+        for number, path in enumerate(paths):
+            requests += (await reader.use([path], "find"))["requests"]
+            if number == 600:
+                both.one.fs.cache.dirs.forget(ino)  # as when the writer asks for its lease again
+            if created < (number + 10 * requests) // 40:  # a request takes as long as ten cached lookups
+                created += 1
+                ino_of(await writer.create(b"new%d" % created, ino))
+                await both.one.meta.read(pb.Request(confirm={}))  # the invalidations arrive before the answer
+        assert requests < 200

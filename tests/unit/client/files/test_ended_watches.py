@@ -131,6 +131,7 @@ async def test_a_truncation_under_a_lease_does_not_revive_pages_that_have_missed
         await both.one.sync()
         leader.tables.interest.evict({leader.sessions.get(both.one.meta.session_id).stream: 0})
         await both.two.write("d/f", b"new")
+        await until(lambda: not len(leader.tables.open_files))  # a lease does not cover a file that is open elsewhere
         await both.one.take("d")
         assert await both.one.holds("d/f")
         await both.one.truncate("d/f", 3)

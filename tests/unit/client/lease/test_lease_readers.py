@@ -16,8 +16,7 @@ from keelfs.client.lease import bulk_work, demand, held_directories, packer
 from keelfs.client.lease.demand import PAID_OFF_CHANGES, RECALLED_CHANGES, Demand
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.client.kernel_calls import answer, walk
-from tests.kit.client.local_mount import USER, Kernel
+from tests.kit.client.kernel_calls import answer
 from tests.kit.servers.meta_calls import meta_calls
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
@@ -94,22 +93,6 @@ async def test_a_reader_that_never_stops_causes_few_recalls_and_sees_every_file(
     assert both.harness.server.leader_state.leases.recalled <= 4
     await write(both, names, 8 * RECALLED_CHANGES)
     assert await both.one.holds("d")
-
-
-async def test_a_long_listing_needs_no_lookup_for_each_file_when_the_writer_goes_on(both: Scene) -> None:
-    """Regression: once the writer's changes had ended its watch, `ls -l` asked for each of the remaining files."""
-    for number in range(600):
-        await both.one.write(f"d/empty{number}")
-    ino, fs = await both.two.ino("d"), both.two.fs
-    fs.attach_kernel(Kernel())
-    fs.listings.opendir(ino, USER)
-    names: list[bytes] = []
-    with mock.patch.object(both.two.meta, "read", wraps=both.two.meta.read) as read_spy:
-        for number, item in enumerate((await walk(fs, ino))[2:]):
-            assert (await answer(fs.names.lookup(ino, item.name, USER))).ino == item.ino
-            if not number % 20:
-                await write(both, names, 1)
-    assert read_spy.call_count < 60
 
 
 async def test_a_slow_write_back_does_not_end_the_bulk_work(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
