@@ -17,6 +17,9 @@ from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos.meta_service_pb2_grpc import MetaStub
 
 _OUTCOME_UNKNOWN: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+_UNKNOWN_NUMBERS: Final = [code.value[0] for code in _OUTCOME_UNKNOWN]
+#: The field of a batch's requests for each method.
+_KINDS: Final = {name.title().replace("_", ""): name for name in api.AnyRequest.DESCRIPTOR.fields_by_name}
 #: Shorter than many faults, so that the attempts of one change overlap.
 _ATTEMPT_S: Final = 3.0
 _TIMEOUT_S: Final = 180.0
@@ -42,10 +45,34 @@ class GrpcClient:
 
     def call(self, method: str, **fields: Any) -> Any:
         """Make a call, and return its response. A change gets a new request ID unless it has one. Raises OSError."""
+        return self._send(method, self._request(method, fields), time.monotonic() + _TIMEOUT_S)
+
+    def batch(self, calls: Sequence[tuple[str, dict[str, Any]]]) -> list[Any]:
+        """Make the calls, each a method and its fields, in a batch. Returns a response or an OSError for each. Raises OSError.
+
+        The requests without an outcome are sent again in a smaller batch.
+        """
+        waiting = {position: {_KINDS[call[0]]: self._request(*call)} for position, call in enumerate(calls)}
+        outcomes: list[Any] = [None] * len(calls)
+        deadline_s = time.monotonic() + _TIMEOUT_S
+        while True:
+            reply = self._send("Batch", api.BatchRequest(volume=self._volume, requests=[*waiting.values()]), deadline_s)
+            for position, response in zip([*waiting], reply.responses, strict=True):
+                if response.error.code not in _UNKNOWN_NUMBERS or time.monotonic() > deadline_s:
+                    [kind] = waiting.pop(position)
+                    error = OSError(response.error.error_number, f"{kind}: {response.error.message}")
+                    outcomes[position] = error if response.HasField("error") else getattr(response, kind)
+            if not waiting:
+                return outcomes
+            time.sleep(_PAUSE_S)
+
+    def _request(self, method: str, fields: dict[str, Any]) -> Any:
         request = getattr(api, f"{method}Request")(volume=self._volume, **fields)
         if hasattr(request, "request_id") and not request.request_id:
             request.request_id = str(uuid.uuid4())
-        deadline_s = time.monotonic() + _TIMEOUT_S
+        return request
+
+    def _send(self, method: str, request: Any, deadline_s: float) -> Any:
         failures = 0
         while True:
             # A blocking channel handles its socket only while some call waits. If all calls failed at once, the channels would

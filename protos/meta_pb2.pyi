@@ -175,6 +175,7 @@ class ClientFrame(_message.Message):
     STANDBY_FIELD_NUMBER: _builtins.int
     LINK_FIELD_NUMBER: _builtins.int
     TUNNEL_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     """All changes up to this seq have been answered."""
     detach: _builtins.bool
@@ -225,6 +226,12 @@ class ClientFrame(_message.Message):
     def standby(self) -> Global___Standby:
         """Keeps the connection for later. The answer is an End; if that has `stays`, `attach` may follow at any time."""
 
+    @_builtins.property
+    def withdrawn(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Only in a stateless session: the IDs of all unanswered requests that nobody waits for any more. Unless it is empty, it
+        replaces the previous list. Those that have not been executed yet are refused with ECANCELED.
+        """
+
     def __init__(
         self,
         *,
@@ -247,10 +254,11 @@ class ClientFrame(_message.Message):
         standby: Global___Standby | None = ...,
         link: _builtins.bool = ...,
         tunnel: _builtins.bytes = ...,
+        withdrawn: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaving", b"leaving", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "reported", b"reported", "requests", b"requests", "rests", b"rests", "returned", b"returned", "returned_all", b"returned_all", "standby", b"standby", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaving", b"leaving", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "reported", b"reported", "requests", b"requests", "rests", b"rests", "returned", b"returned", "returned_all", b"returned_all", "standby", b"standby", "tunnel", b"tunnel", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

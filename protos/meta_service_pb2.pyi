@@ -56,6 +56,21 @@ Retries and request IDs
   invalid credentials, no grant or a read-only one, too many sessions or IDs, a grant's directory that is missing, or a
   volume that is missing or read-only. Malformed requests are not remembered either.
 
+  When a call is cancelled or its deadline passes, the server drops its change, unless that is already on its way to the log.
+
+Batches
+  Each request of a Batch is treated like a call of its own. It has its own caller, grant, request ID and outcome, and counts
+  toward the client's limit on concurrent calls. A batch is not a transaction: some requests may fail while others succeed,
+  and other clients may see some of its changes before the rest. The requests run concurrently and in no particular order, so
+  send one that depends on another in a later batch. The responses are in the order of the requests, and return together.
+
+  A batch has at most 128 requests and 256 KiB; a larger one fails as a whole with E2BIG. Its response has at most 4 MiB. A
+  read whose result might not fit any more fails with UNAVAILABLE and the reason "response-full"; send it again.
+
+  If the call itself fails with UNAVAILABLE, DEADLINE_EXCEEDED or CANCELLED, any of its changes may have taken effect. Single
+  requests may also get these codes in a call that succeeds. Either way, send the requests without an outcome again, with the
+  same IDs: alone, or in any batch.
+
 Errors
   A failed call has a standard status code, a message for people, and two trailers: "keelfs-errno" is the Linux errno in
   decimal, and "keelfs-reason" is a short, stable word. Errors of gRPC itself have no trailers.
@@ -1734,3 +1749,351 @@ class SetAclResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetAclResponse: _TypeAlias = SetAclResponse  # noqa: Y015
+
+@_typing.final
+class BatchRequest(_message.Message):
+    """The arguments of Batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume. The requests may leave their own `volume` empty, and must not name another one."""
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___AnyRequest]:
+        """At most 128 requests."""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        requests: _abc.Iterable[Global___AnyRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchRequest: _TypeAlias = BatchRequest  # noqa: Y015
+
+@_typing.final
+class BatchResponse(_message.Message):
+    """The result of Batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___AnyResponse]:
+        """One response for each request, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        responses: _abc.Iterable[Global___AnyResponse] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["responses", b"responses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchResponse: _TypeAlias = BatchResponse  # noqa: Y015
+
+@_typing.final
+class AnyRequest(_message.Message):
+    """One request of a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOOKUP_FIELD_NUMBER: _builtins.int
+    GET_ATTR_FIELD_NUMBER: _builtins.int
+    SET_ATTR_FIELD_NUMBER: _builtins.int
+    READ_DIR_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    MK_DIR_FIELD_NUMBER: _builtins.int
+    SYMLINK_FIELD_NUMBER: _builtins.int
+    READ_LINK_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    RENAME_FIELD_NUMBER: _builtins.int
+    UNLINK_FIELD_NUMBER: _builtins.int
+    RM_DIR_FIELD_NUMBER: _builtins.int
+    GET_XATTR_FIELD_NUMBER: _builtins.int
+    SET_XATTR_FIELD_NUMBER: _builtins.int
+    LIST_XATTR_FIELD_NUMBER: _builtins.int
+    REMOVE_XATTR_FIELD_NUMBER: _builtins.int
+    GET_ACL_FIELD_NUMBER: _builtins.int
+    SET_ACL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def lookup(self) -> Global___LookupRequest:
+        """The arguments of Lookup."""
+
+    @_builtins.property
+    def get_attr(self) -> Global___GetAttrRequest:
+        """The arguments of GetAttr."""
+
+    @_builtins.property
+    def set_attr(self) -> Global___SetAttrRequest:
+        """The arguments of SetAttr."""
+
+    @_builtins.property
+    def read_dir(self) -> Global___ReadDirRequest:
+        """The arguments of ReadDir."""
+
+    @_builtins.property
+    def create(self) -> Global___CreateRequest:
+        """The arguments of Create."""
+
+    @_builtins.property
+    def mk_dir(self) -> Global___MkDirRequest:
+        """The arguments of MkDir."""
+
+    @_builtins.property
+    def symlink(self) -> Global___SymlinkRequest:
+        """The arguments of Symlink."""
+
+    @_builtins.property
+    def read_link(self) -> Global___ReadLinkRequest:
+        """The arguments of ReadLink."""
+
+    @_builtins.property
+    def link(self) -> Global___LinkRequest:
+        """The arguments of Link."""
+
+    @_builtins.property
+    def rename(self) -> Global___RenameRequest:
+        """The arguments of Rename."""
+
+    @_builtins.property
+    def unlink(self) -> Global___UnlinkRequest:
+        """The arguments of Unlink."""
+
+    @_builtins.property
+    def rm_dir(self) -> Global___RmDirRequest:
+        """The arguments of RmDir."""
+
+    @_builtins.property
+    def get_xattr(self) -> Global___GetXattrRequest:
+        """The arguments of GetXattr."""
+
+    @_builtins.property
+    def set_xattr(self) -> Global___SetXattrRequest:
+        """The arguments of SetXattr."""
+
+    @_builtins.property
+    def list_xattr(self) -> Global___ListXattrRequest:
+        """The arguments of ListXattr."""
+
+    @_builtins.property
+    def remove_xattr(self) -> Global___RemoveXattrRequest:
+        """The arguments of RemoveXattr."""
+
+    @_builtins.property
+    def get_acl(self) -> Global___GetAclRequest:
+        """The arguments of GetAcl."""
+
+    @_builtins.property
+    def set_acl(self) -> Global___SetAclRequest:
+        """The arguments of SetAcl."""
+
+    def __init__(
+        self,
+        *,
+        lookup: Global___LookupRequest | None = ...,
+        get_attr: Global___GetAttrRequest | None = ...,
+        set_attr: Global___SetAttrRequest | None = ...,
+        read_dir: Global___ReadDirRequest | None = ...,
+        create: Global___CreateRequest | None = ...,
+        mk_dir: Global___MkDirRequest | None = ...,
+        symlink: Global___SymlinkRequest | None = ...,
+        read_link: Global___ReadLinkRequest | None = ...,
+        link: Global___LinkRequest | None = ...,
+        rename: Global___RenameRequest | None = ...,
+        unlink: Global___UnlinkRequest | None = ...,
+        rm_dir: Global___RmDirRequest | None = ...,
+        get_xattr: Global___GetXattrRequest | None = ...,
+        set_xattr: Global___SetXattrRequest | None = ...,
+        list_xattr: Global___ListXattrRequest | None = ...,
+        remove_xattr: Global___RemoveXattrRequest | None = ...,
+        get_acl: Global___GetAclRequest | None = ...,
+        set_acl: Global___SetAclRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "create", b"create", "get_acl", b"get_acl", "get_attr", b"get_attr", "get_xattr", b"get_xattr", "link", b"link", "list_xattr", b"list_xattr", "lookup", b"lookup", "mk_dir", b"mk_dir", "read_dir", b"read_dir", "read_link", b"read_link", "remove_xattr", b"remove_xattr", "rename", b"rename", "rm_dir", b"rm_dir", "set_acl", b"set_acl", "set_attr", b"set_attr", "set_xattr", b"set_xattr", "symlink", b"symlink", "unlink", b"unlink"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "create", b"create", "get_acl", b"get_acl", "get_attr", b"get_attr", "get_xattr", b"get_xattr", "link", b"link", "list_xattr", b"list_xattr", "lookup", b"lookup", "mk_dir", b"mk_dir", "read_dir", b"read_dir", "read_link", b"read_link", "remove_xattr", b"remove_xattr", "rename", b"rename", "rm_dir", b"rm_dir", "set_acl", b"set_acl", "set_attr", b"set_attr", "set_xattr", b"set_xattr", "symlink", b"symlink", "unlink", b"unlink"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["lookup", "get_attr", "set_attr", "read_dir", "create", "mk_dir", "symlink", "read_link", "link", "rename", "unlink", "rm_dir", "get_xattr", "set_xattr", "list_xattr", "remove_xattr", "get_acl", "set_acl"]  # noqa: Y015
+    _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
+
+Global___AnyRequest: _TypeAlias = AnyRequest  # noqa: Y015
+
+@_typing.final
+class AnyResponse(_message.Message):
+    """The outcome of one request of a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    LOOKUP_FIELD_NUMBER: _builtins.int
+    GET_ATTR_FIELD_NUMBER: _builtins.int
+    SET_ATTR_FIELD_NUMBER: _builtins.int
+    READ_DIR_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    MK_DIR_FIELD_NUMBER: _builtins.int
+    SYMLINK_FIELD_NUMBER: _builtins.int
+    READ_LINK_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    RENAME_FIELD_NUMBER: _builtins.int
+    UNLINK_FIELD_NUMBER: _builtins.int
+    RM_DIR_FIELD_NUMBER: _builtins.int
+    GET_XATTR_FIELD_NUMBER: _builtins.int
+    SET_XATTR_FIELD_NUMBER: _builtins.int
+    LIST_XATTR_FIELD_NUMBER: _builtins.int
+    REMOVE_XATTR_FIELD_NUMBER: _builtins.int
+    GET_ACL_FIELD_NUMBER: _builtins.int
+    SET_ACL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error:
+        """Why the request has failed."""
+
+    @_builtins.property
+    def lookup(self) -> Global___LookupResponse:
+        """The result of Lookup."""
+
+    @_builtins.property
+    def get_attr(self) -> Global___GetAttrResponse:
+        """The result of GetAttr."""
+
+    @_builtins.property
+    def set_attr(self) -> Global___SetAttrResponse:
+        """The result of SetAttr."""
+
+    @_builtins.property
+    def read_dir(self) -> Global___ReadDirResponse:
+        """The result of ReadDir."""
+
+    @_builtins.property
+    def create(self) -> Global___CreateResponse:
+        """The result of Create."""
+
+    @_builtins.property
+    def mk_dir(self) -> Global___MkDirResponse:
+        """The result of MkDir."""
+
+    @_builtins.property
+    def symlink(self) -> Global___SymlinkResponse:
+        """The result of Symlink."""
+
+    @_builtins.property
+    def read_link(self) -> Global___ReadLinkResponse:
+        """The result of ReadLink."""
+
+    @_builtins.property
+    def link(self) -> Global___LinkResponse:
+        """The result of Link."""
+
+    @_builtins.property
+    def rename(self) -> Global___RenameResponse:
+        """The result of Rename."""
+
+    @_builtins.property
+    def unlink(self) -> Global___UnlinkResponse:
+        """The result of Unlink."""
+
+    @_builtins.property
+    def rm_dir(self) -> Global___RmDirResponse:
+        """The result of RmDir."""
+
+    @_builtins.property
+    def get_xattr(self) -> Global___GetXattrResponse:
+        """The result of GetXattr."""
+
+    @_builtins.property
+    def set_xattr(self) -> Global___SetXattrResponse:
+        """The result of SetXattr."""
+
+    @_builtins.property
+    def list_xattr(self) -> Global___ListXattrResponse:
+        """The result of ListXattr."""
+
+    @_builtins.property
+    def remove_xattr(self) -> Global___RemoveXattrResponse:
+        """The result of RemoveXattr."""
+
+    @_builtins.property
+    def get_acl(self) -> Global___GetAclResponse:
+        """The result of GetAcl."""
+
+    @_builtins.property
+    def set_acl(self) -> Global___SetAclResponse:
+        """The result of SetAcl."""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        lookup: Global___LookupResponse | None = ...,
+        get_attr: Global___GetAttrResponse | None = ...,
+        set_attr: Global___SetAttrResponse | None = ...,
+        read_dir: Global___ReadDirResponse | None = ...,
+        create: Global___CreateResponse | None = ...,
+        mk_dir: Global___MkDirResponse | None = ...,
+        symlink: Global___SymlinkResponse | None = ...,
+        read_link: Global___ReadLinkResponse | None = ...,
+        link: Global___LinkResponse | None = ...,
+        rename: Global___RenameResponse | None = ...,
+        unlink: Global___UnlinkResponse | None = ...,
+        rm_dir: Global___RmDirResponse | None = ...,
+        get_xattr: Global___GetXattrResponse | None = ...,
+        set_xattr: Global___SetXattrResponse | None = ...,
+        list_xattr: Global___ListXattrResponse | None = ...,
+        remove_xattr: Global___RemoveXattrResponse | None = ...,
+        get_acl: Global___GetAclResponse | None = ...,
+        set_acl: Global___SetAclResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "error", b"error", "get_acl", b"get_acl", "get_attr", b"get_attr", "get_xattr", b"get_xattr", "link", b"link", "list_xattr", b"list_xattr", "lookup", b"lookup", "mk_dir", b"mk_dir", "outcome", b"outcome", "read_dir", b"read_dir", "read_link", b"read_link", "remove_xattr", b"remove_xattr", "rename", b"rename", "rm_dir", b"rm_dir", "set_acl", b"set_acl", "set_attr", b"set_attr", "set_xattr", b"set_xattr", "symlink", b"symlink", "unlink", b"unlink"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "error", b"error", "get_acl", b"get_acl", "get_attr", b"get_attr", "get_xattr", b"get_xattr", "link", b"link", "list_xattr", b"list_xattr", "lookup", b"lookup", "mk_dir", b"mk_dir", "outcome", b"outcome", "read_dir", b"read_dir", "read_link", b"read_link", "remove_xattr", b"remove_xattr", "rename", b"rename", "rm_dir", b"rm_dir", "set_acl", b"set_acl", "set_attr", b"set_attr", "set_xattr", b"set_xattr", "symlink", b"symlink", "unlink", b"unlink"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["error", "lookup", "get_attr", "set_attr", "read_dir", "create", "mk_dir", "symlink", "read_link", "link", "rename", "unlink", "rm_dir", "get_xattr", "set_xattr", "list_xattr", "remove_xattr", "get_acl", "set_acl"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
+
+Global___AnyResponse: _TypeAlias = AnyResponse  # noqa: Y015
+
+@_typing.final
+class Error(_message.Message):
+    """The failure of one request of a batch, with the status and the trailers that a call of its own would have had."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    ERROR_NUMBER_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    code: _builtins.int
+    """The gRPC status code, such as 5 for NOT_FOUND or 14 for UNAVAILABLE."""
+    message: _builtins.str
+    """A message for people."""
+    error_number: _builtins.int
+    """The Linux errno, as in "keelfs-errno"."""
+    reason: _builtins.str
+    """A short, stable word, as in "keelfs-reason"."""
+    def __init__(
+        self,
+        *,
+        code: _builtins.int = ...,
+        message: _builtins.str = ...,
+        error_number: _builtins.int = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "error_number", b"error_number", "message", b"message", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Error: _TypeAlias = Error  # noqa: Y015

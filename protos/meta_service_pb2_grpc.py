@@ -105,6 +105,11 @@ class MetaStub(object):
                 request_serializer=keelfs_dot_protos_dot_meta__service__pb2.SetAclRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_meta__service__pb2.SetAclResponse.FromString,
                 )
+        self.Batch = channel.unary_unary(
+                '/keelfs.meta.v1.Meta/Batch',
+                request_serializer=keelfs_dot_protos_dot_meta__service__pb2.BatchRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_meta__service__pb2.BatchResponse.FromString,
+                )
 
 
 class MetaServicer(object):
@@ -240,6 +245,13 @@ class MetaServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Batch(self, request, context):
+        """Batch makes up to 128 of the calls above in one volume, at a fraction of their cost. See "Batches" at the top of this file.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MetaServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -332,6 +344,11 @@ def add_MetaServicer_to_server(servicer, server):
                     servicer.SetAcl,
                     request_deserializer=keelfs_dot_protos_dot_meta__service__pb2.SetAclRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_meta__service__pb2.SetAclResponse.SerializeToString,
+            ),
+            'Batch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Batch,
+                    request_deserializer=keelfs_dot_protos_dot_meta__service__pb2.BatchRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_meta__service__pb2.BatchResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -647,5 +664,22 @@ class Meta(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.meta.v1.Meta/SetAcl',
             keelfs_dot_protos_dot_meta__service__pb2.SetAclRequest.SerializeToString,
             keelfs_dot_protos_dot_meta__service__pb2.SetAclResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Batch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/keelfs.meta.v1.Meta/Batch',
+            keelfs_dot_protos_dot_meta__service__pb2.BatchRequest.SerializeToString,
+            keelfs_dot_protos_dot_meta__service__pb2.BatchResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

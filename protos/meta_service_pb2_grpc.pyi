@@ -56,6 +56,21 @@ Retries and request IDs
   invalid credentials, no grant or a read-only one, too many sessions or IDs, a grant's directory that is missing, or a
   volume that is missing or read-only. Malformed requests are not remembered either.
 
+  When a call is cancelled or its deadline passes, the server drops its change, unless that is already on its way to the log.
+
+Batches
+  Each request of a Batch is treated like a call of its own. It has its own caller, grant, request ID and outcome, and counts
+  toward the client's limit on concurrent calls. A batch is not a transaction: some requests may fail while others succeed,
+  and other clients may see some of its changes before the rest. The requests run concurrently and in no particular order, so
+  send one that depends on another in a later batch. The responses are in the order of the requests, and return together.
+
+  A batch has at most 128 requests and 256 KiB; a larger one fails as a whole with E2BIG. Its response has at most 4 MiB. A
+  read whose result might not fit any more fails with UNAVAILABLE and the reason "response-full"; send it again.
+
+  If the call itself fails with UNAVAILABLE, DEADLINE_EXCEEDED or CANCELLED, any of its changes may have taken effect. Single
+  requests may also get these codes in a call that succeeds. Either way, send the requests without an outcome again, with the
+  same IDs: alone, or in any batch.
+
 Errors
   A failed call has a standard status code, a message for people, and two trailers: "keelfs-errno" is the Linux errno in
   decimal, and "keelfs-reason" is a short, stable word. Errors of gRPC itself have no trailers.
@@ -150,6 +165,8 @@ class MetaStub:
     """GetAcl returns one of a file's POSIX access control lists."""
     SetAcl: _grpc.UnaryUnaryMultiCallable[_meta_service_pb2.SetAclRequest, _meta_service_pb2.SetAclResponse]
     """SetAcl replaces one of a file's POSIX access control lists. An access ACL also sets the mode's permission bits."""
+    Batch: _grpc.UnaryUnaryMultiCallable[_meta_service_pb2.BatchRequest, _meta_service_pb2.BatchResponse]
+    """Batch makes up to 128 of the calls above in one volume, at a fraction of their cost. See "Batches" at the top of this file."""
 
 @_typing.type_check_only
 class MetaAsyncStub(MetaStub):
@@ -197,6 +214,8 @@ class MetaAsyncStub(MetaStub):
     """GetAcl returns one of a file's POSIX access control lists."""
     SetAcl: _aio.UnaryUnaryMultiCallable[_meta_service_pb2.SetAclRequest, _meta_service_pb2.SetAclResponse]  # type: ignore[assignment]
     """SetAcl replaces one of a file's POSIX access control lists. An access ACL also sets the mode's permission bits."""
+    Batch: _aio.UnaryUnaryMultiCallable[_meta_service_pb2.BatchRequest, _meta_service_pb2.BatchResponse]  # type: ignore[assignment]
+    """Batch makes up to 128 of the calls above in one volume, at a fraction of their cost. See "Batches" at the top of this file."""
 
 class MetaServicer(metaclass=_abc_1.ABCMeta):
     """Meta reads and changes the metadata of volumes. Unless a call says otherwise, a "file" may be of any type."""
@@ -349,5 +368,13 @@ class MetaServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_meta_service_pb2.SetAclResponse, _abc.Awaitable[_meta_service_pb2.SetAclResponse]]:
         """SetAcl replaces one of a file's POSIX access control lists. An access ACL also sets the mode's permission bits."""
+
+    @_abc_1.abstractmethod
+    def Batch(
+        self,
+        request: _meta_service_pb2.BatchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_meta_service_pb2.BatchResponse, _abc.Awaitable[_meta_service_pb2.BatchResponse]]:
+        """Batch makes up to 128 of the calls above in one volume, at a fraction of their cost. See "Batches" at the top of this file."""
 
 def add_MetaServicer_to_server(servicer: MetaServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 FRAME_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 4096
 RELEASED_MAX: Final = 65536
+WITHDRAWN_MAX: Final = 65536
 #: Larger than HELD_MAX, the limit on a session's open files. A session at that limit may still have creates in flight, which
 #: open more inodes.
 OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
@@ -105,6 +106,8 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
     if len(frame.requests) > REQUESTS_MAX:
         raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
     if len(raw) > RELEASED_MAX:  # a shorter frame cannot exceed these limits
+        if len(frame.withdrawn) > WITHDRAWN_MAX:
+            raise FrameError(f"{len(frame.withdrawn)} withdrawn requests in one frame; the limit is {WITHDRAWN_MAX}")
         for field, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
             if len(inodes) > RELEASED_MAX:
                 raise FrameError(f"{len(inodes)} {field} inodes in one frame; the limit is {RELEASED_MAX}")

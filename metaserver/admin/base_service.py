@@ -21,7 +21,8 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
-from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.access.policy import Denied, DeniedToken, Unauthenticated
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import AdminError
@@ -93,6 +94,12 @@ class AdminPortService:
         """The leader's admin address, "" when it is not known."""
         leader = self._leadership.leader
         return leader.admin if leader is not None else ""
+
+    def _refuse(self, refusal: Denied, caller: RemoteCaller, request: str) -> AdminError:
+        """Count a refusal, and return the error for the caller."""
+        refused = refusal.bearer if isinstance(refusal, DeniedToken) else caller
+        self._resources.policy.note_refusal(refused, request, str(refusal))
+        return AdminError(errno.EACCES, "unauthenticated" if isinstance(refusal, Unauthenticated) else "denied", str(refusal))
 
     def _require_unstuck(self) -> None:
         """Raise AdminError if this node's disk hangs, so that the caller tries another node instead of waiting."""

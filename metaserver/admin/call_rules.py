@@ -7,6 +7,7 @@ granted directories.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -15,8 +16,11 @@ from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.errors import AdminError
 from keelfs.protos import admin_pb2, changelog_pb2, meta_service_pb2
 
+#: The most requests in a batch. It must not exceed the number of concurrent calls that a token may have (gate.py).
+BATCH_REQUESTS_MAX: Final = 128
 _SCHEDULE: Final = frozenset({"backup_interval_s", "backup_count"})
 _HIDDEN: Final = "(shown to administrators)"
 
@@ -67,6 +71,14 @@ def volume_named(method: str, request: Any) -> str:
         return str(request.name)
     volume = getattr(getattr(request, "account", request), "volume", "")
     return volume if isinstance(volume, str) and method not in OF_CATALOG else ""
+
+
+def calls_in(request: object) -> int:
+    """Return as how many calls a request counts. Raises AdminError for a batch with too many."""
+    count = len(request.requests) if isinstance(request, meta_service_pb2.BatchRequest) else 1
+    if count > BATCH_REQUESTS_MAX:
+        raise AdminError(errno.E2BIG, "bad-request", f"the batch has {count} requests; the limit is {BATCH_REQUESTS_MAX}")
+    return max(count, 1)
 
 
 def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:

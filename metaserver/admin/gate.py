@@ -43,6 +43,7 @@ from keelfs.metaserver.admin.call_rules import (
     VISITS,
     authorize,
     authorize_visit,
+    calls_in,
     volume_named,
 )
 from keelfs.metaserver.admin.tenant import Tenant
@@ -66,7 +67,7 @@ GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
 #: The limit on concurrent calls for each name, except administrators and mirrors.
 CALLS_PER_NAME_MAX: Final = 16
-META_CALLS_PER_NAME_MAX: Final = 256  # calls of the Meta service are counted separately
+META_CALLS_PER_NAME_MAX: Final = 256  # calls of the Meta service are counted separately, also those in a batch
 #: Watches never end, so they are counted separately too, also for administrators. Their limits are below that of a connection
 #: (port/admin_port.py), so that they cannot make a client's other calls wait.
 WATCHES_PER_NAME_MAX: Final = 16
@@ -118,7 +119,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 if ADDRESS_KEY in metadata:
                     caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
                     authorize_visit(method, caller)
-                self._count(method, caller, cleanup)
+                self._count(method, caller, calls_in(request), cleanup)
                 grants = await self._authorize(method, caller, request)
                 call = self._call(method, request, caller, grants, context)
                 connection.on_authorized(caller)
@@ -166,11 +167,6 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         if call.role is Role.MOUNT:
             call.tenant = Tenant(self._txn, caller.name, grants, wider=wider)
         return call
-
-    def _refuse(self, refusal: Denied, caller: RemoteCaller, request: str) -> AdminError:
-        """Count a refusal, and return the error for the caller."""
-        self._policy.note_refusal(refusal.bearer if isinstance(refusal, DeniedToken) else caller, request, str(refusal))
-        return AdminError(errno.EACCES, "unauthenticated" if isinstance(refusal, Unauthenticated) else "denied", str(refusal))
 
     def _authenticate(self, caller: RemoteCaller, authorization: str | None, volume: str) -> RemoteCaller:
         """Return the bearer of the call's token, or `caller` if there is no token. Raises Unauthenticated, AdminError."""
@@ -263,8 +259,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         """Whether the caller is an administrator or a mirror, which may have many and large calls."""
         return caller.limit is None and any(grant.role in (Role.ADMIN, Role.MIRROR) for grant in self._policy.grants(caller))
 
-    def _count(self, method: str, caller: RemoteCaller, cleanup: contextlib.ExitStack) -> None:
-        """Count a call against its caller's limit until `cleanup` exits. Raises AdminError at the limit."""
+    def _count(self, method: str, caller: RemoteCaller, calls: int, cleanup: contextlib.ExitStack) -> None:
+        """Count `calls` calls against the caller's limit until `cleanup` exits. Raises AdminError at the limit."""
         is_trusted, is_watch = self.is_trusted(caller), method == "Changelog.Watch"
         if is_trusted and not is_watch:
             return
@@ -278,7 +274,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             running, calls_max = self._running_meta, META_CALLS_PER_NAME_MAX
         else:
             running, calls_max = self._running, CALLS_PER_NAME_MAX
-        if not running.has_room(caller, 1, calls_max):
+        if not running.has_room(caller, calls, calls_max):
             limit = f"the limit is {calls_max} for a name, and half of that for a token"
             if is_watch:
                 name = "an administrator" if is_trusted else "a name that is not an administrator's"
@@ -286,8 +282,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 message = f"you have too many watches at this node ({limit}); end one, or ask another node"
                 raise AdminError(errno.EAGAIN, Refusal.TOO_MANY_READERS, message)
             raise AdminError(errno.EAGAIN, "too-many-calls", f"too many calls are under way at this node ({limit}); try again")
-        running.add(caller, 1)
-        cleanup.callback(running.add, caller, -1)
+        running.add(caller, calls)
+        cleanup.callback(running.add, caller, -calls)
 
     async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
         """Return the grants under which a call runs. Raises Denied, or AdminError if this node cannot check them."""

@@ -83,11 +83,13 @@ class LeaderRole:
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
     def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Stop the grace period from waiting for a client that takes no exclusive leases, and so answers no recall.
-
-        This must wait for the first frame after the attach. At the attach, the client may still have been using its shared
-        lease from the previous leader, or showing stale pages.
-        """
+        """End the waits that a frame makes needless."""
+        # A claim may block requests for minutes. Starting them again drops the withdrawn ones, and the others wait again.
+        if frame.withdrawn:
+            self._tables.leases.claims.leave(stream)
+        # The grace period need not wait for a client that takes no exclusive leases, and so answers no recall. That holds only
+        # from the first frame after the attach. At the attach, the client may still have been using its shared lease from the
+        # previous leader, or showing stale pages.
         if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
 

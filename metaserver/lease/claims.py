@@ -142,7 +142,7 @@ class Claims:
         self._claimants[blocker].waiting.setdefault(waiter, []).append(resume)
 
     def leave(self, waiter: object) -> None:
-        """End the waits of a stream or a call that has ended. Otherwise its requests would stay in memory for minutes."""
+        """End the waits of a stream or a call. Otherwise requests that nobody wants would stay in memory for minutes."""
         for resume in [resume for claimant in self._claimants.values() for resume in claimant.waiting.pop(waiter, ())]:
             resume()
 

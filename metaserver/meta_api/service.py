@@ -1,4 +1,4 @@
-"""The handlers of the gRPC service `Meta`. Each validates its arguments first, and makes at most one change."""
+"""The handlers of the gRPC service `Meta`. Each validates its arguments first, and all but Batch make at most one change."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, XATTR_CREATE, X
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
 from keelfs.core.snapshots.namespace import WithSnapshots
-from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.base_service import AdminPortService, abort, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
-from keelfs.metaserver.meta_api import arguments, replies
+from keelfs.metaserver.meta_api import arguments, batches, replies
 from keelfs.metaserver.meta_api.arguments import Location
 from keelfs.metaserver.meta_api.sessions import CallSession, CallSessions
 from keelfs.metaserver.meta_api.user import AT_JUNCTION, User
@@ -200,6 +201,30 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
     async def SetAcl(self, request: api.SetAclRequest, call: Call) -> api.SetAclResponse:
         change = pb.Request(setxattr=pb.SetXattr(name=arguments.acl_name(request), value=arguments.acl_value(request)))
         return api.SetAclResponse(attributes=await self._change(request, call, change, ino=arguments.location(request)))
+
+    # --- batches ---
+
+    @_public
+    async def Batch(self, request: api.BatchRequest, call: Call) -> api.BatchResponse:
+        require_volume_name(request.volume)
+        answer = functools.partial(self._answer_in_batch, request.volume, replace(call, abort=batches.abort_request))
+        return await batches.run(request.requests, answer)
+
+    async def _answer_in_batch(self, volume: str, call: Call, request: api.AnyRequest) -> api.AnyResponse:
+        """Answer one request of a batch with the handler of its call. Raises batches.RequestFailed."""
+        context: Any = call
+        kind = request.WhichOneof("call")
+        if kind is None:
+            await abort(FsError(errno.EINVAL, "the request is empty, or this server does not know its call"), self, context)
+        method, fields = batches.METHODS[kind], getattr(request, kind)
+        # The gate has authenticated and routed the batch for one volume.
+        if fields.volume not in ("", volume):
+            await abort(FsError(errno.EINVAL, "the request names another volume; send a batch for each volume"), self, context)
+        fields.volume = volume  # so that a retry has the same ticket, whether or not it is in a batch
+        try:
+            return api.AnyResponse(**{kind: await getattr(self, method)(fields, call)})
+        except Denied as refusal:
+            await abort(self._refuse(refusal, call.caller, f"Meta.{method}"), self, context)
 
     # --- what all calls share ---
 

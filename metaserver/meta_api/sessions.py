@@ -4,6 +4,9 @@ They attach to SessionStreams as client connections do (port/client_port.py), bu
 
 These sessions are stateless: they cache and hold nothing, are never resumed, and never resend a request. When a session's
 stream ends, the session ends too. Its unfinished calls then fail with EAGAIN, and their clients retry.
+
+The requests of one iteration of the event loop share a frame, and so a read barrier or a log entry. The request of a call that
+is cancelled is *withdrawn*: the server refuses it instead of executing it, unless it is already on its way to the log.
 """
 
 from __future__ import annotations
@@ -31,6 +34,9 @@ from keelfs.protos import meta_pb2 as pb
 
 #: A session closes when no call has used it for a whole interval of this length.
 IDLE_S: Final = 5.0
+#: A frame is sent at once when its requests reach either limit. Both are far below the limits of the protocol.
+_FRAME_REQUESTS: Final = 1024
+_FRAME_BYTES: Final = 1 << 20
 
 
 class CallSession:
@@ -52,6 +58,10 @@ class CallSession:
         self._last_seq = 0
         self._answers: dict[int, asyncio.Future[pb.Response]] = {}  # unanswered requests, by ID
         self._seqs: dict[int, int] = {}  # request ID -> seq of each unanswered change, in ascending order
+        self._unsent: list[bytes] = []
+        self._unsent_bytes = 0
+        self._has_withdrawals = False  # whether a call was cancelled since the last frame
+        self._is_send_due = False
         self._is_receive_due = False
         self._was_used = True  # whether a call has used the session since the last tick
         self._tick_s = min(IDLE_S, _ttl_s(stream) / 3)
@@ -79,15 +89,39 @@ class CallSession:
             self._last_seq += 1
             request.seq = self._seqs[request.id] = self._last_seq
         answer = self._answers[request.id] = self._loop.create_future()
-        self._send(request.SerializeToString())
-        response: pb.Response = await answer
+        self._enqueue(request.SerializeToString())
+        try:
+            response: pb.Response = await answer
+        except asyncio.CancelledError:
+            self._has_withdrawals = True
+            self._send_soon()
+            raise
         if response.errno:
             raise FsError(response.errno, response.detail)
         return response
 
-    def _send(self, *requests: bytes) -> None:
+    def _enqueue(self, request: bytes) -> None:
+        self._unsent.append(request)
+        self._unsent_bytes += len(request)
+        if len(self._unsent) >= _FRAME_REQUESTS or self._unsent_bytes >= _FRAME_BYTES:
+            self._send()
+        else:
+            self._send_soon()
+
+    def _send_soon(self) -> None:
+        if not self._is_send_due:
+            self._is_send_due = True
+            self._loop.call_soon(self._send)
+
+    def _send(self) -> None:
+        """Send a frame with the unsent requests and the withdrawals. An empty one keeps the session alive."""
         first_unanswered = next(iter(self._seqs.values()), self._last_seq + 1)
-        frame = pb.ClientFrame(requests=requests, acked_seq=first_unanswered - 1)
+        frame = pb.ClientFrame(requests=self._unsent, acked_seq=first_unanswered - 1)
+        if self._has_withdrawals:
+            withdrawn = [request_id for request_id, answer in self._answers.items() if answer.cancelled()]
+            frame.withdrawn.extend(withdrawn[: wire.WITHDRAWN_MAX])
+        self._unsent, self._unsent_bytes = [], 0
+        self._is_send_due = self._has_withdrawals = False
         self._streams.take(self._session, self._stream, frame.SerializeToString())
 
     def _wake(self) -> None:

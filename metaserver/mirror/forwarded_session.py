@@ -145,6 +145,8 @@ class ForwardedSession:
     # --- to the source ---
 
     def on_client_frame(self, frame: meta_pb2.ClientFrame) -> None:
+        if frame.withdrawn:
+            self._send(meta_pb2.ClientFrame(withdrawn=frame.withdrawn))
         # Forward a heartbeat. Reads are answered here, so the session of a mount that only reads would otherwise expire at the
         # source.
         if asyncio.get_running_loop().time() - self._sent_s > self._ttl_s / 6:

@@ -94,7 +94,7 @@ class ForwardedSessions:
             forwarded = ForwardedSession(
                 self._txn,
                 self._interest,
-                LiveSession(record, self._clock(), awaited=False),
+                LiveSession(record._replace(stateless=attach.stateless), self._clock(), awaited=False),
                 source,
                 strong=strong,
                 ttl_s=attached.ttl_ms / 1000,

@@ -129,6 +129,9 @@ class Requests:
                 lane.interrupt(partial(self.execute, session, stream, [encoded, *pending], passed))
                 break
             request = (self._decoded.pop(encoded, None) if passed.barrier else None) or wire.decode_request(encoded)
+            if stream.withdrawn and request.id in stream.withdrawn:
+                wire.encode_error(stream.frame, request.id, FsError(errno.ECANCELED, "the request was withdrawn"))
+                continue
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
             at_limit = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)

@@ -280,6 +280,11 @@ class SessionStreams:
             self._sessions.mark_files_listed(session)
         # A leaving client has dropped its own caches, so changes have to wait only until its kernel's caches have expired.
         stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaving else LEASE_S)
+        # A mount may not withdraw requests: it resends changes, and a refusal could hide that the first copy has taken effect.
+        if frame.withdrawn:
+            if not session.is_stateless:
+                raise wire.FrameError("only a stateless session may withdraw requests")
+            stream.withdrawn = frozenset(frame.withdrawn)
         self._role.on_client_frame(stream, frame)
         if frame.leaving:
             stream.end(GONE)

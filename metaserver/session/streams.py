@@ -110,6 +110,7 @@ class Stream(Outbox):
         self.watcher: Stream | None = None  # if it comes through a proxy: the stream that holds its watches
         self.process = 0  # identifies the client's process; a successor has a higher number
         self.proxy = ""  # the name of the proxy through which it comes, if any
+        self.withdrawn: frozenset[int] = frozenset()  # the IDs of requests that must not be executed any more
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.rests = False  # the client is idle: it has stopped renewing its lease, but still acknowledges

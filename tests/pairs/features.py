@@ -825,7 +825,7 @@ def python_api(place: Place) -> Check:
 def grpc_calls(place: Place) -> Check:
     """A gRPC client sees the mounts' changes, and they see its changes.
 
-    Each check first retries the previous check's rename, whose receipt must have survived any event in between.
+    Each check's batch also retries the previous check's rename, whose receipt must have survived any event in between.
     """
     (place.here / "grpc").mkdir()
     (place.here / "grpc" / "first").touch()
@@ -836,8 +836,8 @@ def grpc_calls(place: Place) -> Check:
         old_name, name = name, str(uuid.uuid4())
         renames.append({"path": f"{folder}/{old_name}", "new_path": f"{folder}/{name}", "request_id": name})
         with closing(GrpcClient(place.stage.cluster.plan.admin_addresses, VOLUME)) as client:
-            for request in renames[-2:]:
-                client.call("Rename", **request)
+            moved = client.batch([("Rename", request) for request in renames[-2:]])
+            assert moved == [client.call("Rename", **request) for request in renames[-2:]]
             assert os.listdir(place.here / "grpc") == os.listdir(place.there / "grpc") == [name]
             system, file = GrpcOs(client, place.stage.root), place.there / "file"
             assert sorted(system.listdir(place.there)) == sorted(os.listdir(bytes(place.here)))

@@ -43,6 +43,8 @@ class GrpcOs:
     It never touches a mount, follows no symbolic links, and applies no umask to an explicit mode.
     """
 
+    in_batches = False  # send each request in a batch, between one that fails and one that may succeed
+
     def __init__(self, client: GrpcClient, top: Path, caller: api.Caller | None = None, inode: int = 0) -> None:
         self._client, self._top, self._caller, self._inode = client, os.fsencode(top), caller, inode
 
@@ -50,7 +52,13 @@ class GrpcOs:
         return {f"{prefix}inode": self._inode, **text_names.fields(f"{prefix}path", os.fsencode(path).removeprefix(self._top))}
 
     def _call(self, method: str, path: AnyPath, **fields: Any) -> Any:
-        return self._client.call(method, caller=self._caller, **self._location(path), **fields)
+        fields |= {"caller": self._caller, **self._location(path)}
+        if not self.in_batches:
+            return self._client.call(method, **fields)
+        _, outcome, _ = self._client.batch([("Lookup", {}), (method, fields), ("GetAttr", {"path": "/"})])
+        if isinstance(outcome, OSError):
+            raise outcome
+        return outcome
 
     def lstat(self, path: AnyPath) -> SimpleNamespace:
         file = self._call("GetAttr", path).attributes

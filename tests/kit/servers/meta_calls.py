@@ -22,11 +22,19 @@ class MetaCalls:
         self._metadata = [("authorization", f"Bearer {token}")] if token else []
 
     def __getattr__(self, method: str) -> Callable[..., Any]:
-        def call(path: str = "", volume: str = "vol", **fields: Any) -> Any:
+        def call(path: str = "", volume: str = "vol", timeout: float = DEADLINE_S, **fields: Any) -> Any:
             request = getattr(api, f"{method}Request")(volume=volume, path=path, **fields)
-            return getattr(self._stub, method)(request, metadata=self._metadata, timeout=DEADLINE_S)
+            return getattr(self._stub, method)(request, metadata=self._metadata, timeout=timeout)
 
         return call
+
+    def batch(self, *requests: dict[str, Any], volume: str = "vol", timeout: float = DEADLINE_S) -> Any:
+        """Start a call of Batch. A request looks like `{"mk_dir": {"path": "/a"}}`."""
+        return self._stub.Batch(api.BatchRequest(volume=volume, requests=requests), metadata=self._metadata, timeout=timeout)
+
+    async def errnos(self, *requests: dict[str, Any], volume: str = "vol") -> list[int]:
+        """Send a batch, and return the errno of each request, which is 0 for a success."""
+        return [response.error.error_number for response in (await self.batch(*requests, volume=volume)).responses]
 
     async def inode(self, path: str) -> int:
         return int((await self.Lookup(path)).attributes.inode)

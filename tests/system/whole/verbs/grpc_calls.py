@@ -46,6 +46,7 @@ def _through_grpc(step: Step, *verbs: Callable[[Step], None]) -> None:
         volume, addresses = volume_of(places[0]), step.world.cluster.plan.admin_addresses
         with closing(GrpcClient(step.rng.sample(addresses, len(addresses)), volume)) as client:
             system = GrpcOs(client, step.top / VOLUMES[volume], api.Caller(uid=user, gid=user, groups=os.getgroups()))
+            system.in_batches = step.rng.choice((True, False))
             return getattr(system, act.__name__)(*with_paths(step.top, arguments))
 
     step.call_for_real = call

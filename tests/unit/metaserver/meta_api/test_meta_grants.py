@@ -13,6 +13,7 @@ import pytest
 from keelfs.core import entry as ops
 from keelfs.core import invariants
 from keelfs.core.access.grant import Mode
+from keelfs.metaserver.meta_api import batches
 from keelfs.protos import meta_service_pb2 as api
 from tests.kit.budget import Budget
 from tests.kit.servers.granted import Site
@@ -182,13 +183,17 @@ async def test_random_requests_fail_cleanly_and_change_nothing_outside_the_grant
     site: Site, meta: MetaCalls, budget: Budget
 ) -> None:
     await site.grant("team", path=b"team")
-    before = await meta.ReadDir("teammate", with_attributes=True)
+    before, kinds = await meta.ReadDir("teammate", with_attributes=True), list(api.AnyRequest.DESCRIPTOR.fields)
     async with meta_calls(site.client("team")) as team:
         for rng in map(random.Random, budget.seeds()):
-            for method in api.DESCRIPTOR.services_by_name["Meta"].methods:
-                call = getattr(team, method.name)(**(fields := _random_fields(rng, method.input_type)))
+            for kind in kinds:
+                call = getattr(team, batches.METHODS[kind.name])(**(fields := _random_fields(rng, kind.message_type)))
                 code, trailers = await call.code(), await call.trailing_metadata()
-                assert code == grpc.StatusCode.OK or trailers.get("keelfs-reason") in _REFUSALS, (method.name, fields)
+                assert code == grpc.StatusCode.OK or trailers.get("keelfs-reason") in _REFUSALS, (kind.name, fields)
+            requests = [{kind.name: _random_fields(rng, kind.message_type)} for kind in rng.choices(kinds, k=64)]
+            for request, response in zip(requests, (await team.batch(*requests)).responses, strict=True):
+                is_replaced = "during the call" in response.error.message  # by another request of the batch
+                assert response.WhichOneof("outcome") in request or response.error.reason in _REFUSALS or is_replaced, request
     assert await meta.ReadDir("teammate", with_attributes=True) == before
     assert await meta.names() == ["team", "teammate"]
     assert not invariants.check(site.server.store)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 
 import grpc
 import pytest
@@ -55,6 +56,10 @@ async def require_confined(admin: AdminConnection, call: AdminConnection, volume
     assert is_denied(await call("Meta.MkDir", volume=volume, path="/b/new"))
     assert is_denied(await call("Meta.Rename", volume=volume, path="/a/0", new_path="/b/0"))
     assert (await call("Meta.MkDir", volume=volume, inode=outside, path="new")).code is grpc.StatusCode.NOT_FOUND
+    creates = [{"path": "/a/new", "request_id": "1"}, {"path": "/b/new"}, {"inode": outside, "path": "new"}]
+    for _ in range(2):
+        reply = await call.ok("Meta.Batch", volume=volume, requests=[{"create": fields} for fields in creates])
+        assert [response.error.error_number for response in reply.responses] == [0, errno.EACCES, errno.ENOENT]
     assert not (await admin.ok("Meta.ReadDir", volume=volume, inode=outside)).entries
 
 

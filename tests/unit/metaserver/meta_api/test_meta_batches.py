@@ -1,0 +1,251 @@
+"""Each request of a batch behaves like a call of its own, and no batch exceeds the limits of its client."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.core import keys, receipts
+from keelfs.core.access.grant import Mode
+from keelfs.core.cluster import moves
+from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_VALUE_MAX
+from keelfs.metaserver.admin import gate
+from keelfs.metaserver.admin.call_rules import BATCH_REQUESTS_MAX, META
+from keelfs.metaserver.lease import table
+from keelfs.metaserver.meta_api import batches, sessions
+from keelfs.metaserver.meta_api.user import User
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_service_pb2 as api
+from tests.kit.servers.granted import Site
+from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
+from tests.kit.servers.mirrored import sites
+from tests.kit.servers.raft_groups import groups
+from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed_token
+from tests.unit.metaserver.fake_cluster import cluster
+from tests.unit.metaserver.leased_scene import mount
+
+STAT = {"get_attr": {"path": "/"}}
+ALICE = {"uid": 1000, "gid": 1000}
+
+
+def creates(count: int, prefix: str = "f") -> list[dict[str, Any]]:
+    return [{"create": {"path": f"{prefix}{number}", "request_id": f"{prefix}{number}"}} for number in range(count)]
+
+
+@pytest.fixture
+def frames(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of requests in each frame that has any."""
+    counts, take = list[int](), SessionStreams.take
+
+    def count(streams: SessionStreams, session: Any, stream: Any, raw: bytes) -> None:
+        counts.extend(filter(None, [len(wire.decode_frame(raw).requests)]))
+        take(streams, session, stream, raw)
+
+    monkeypatch.setattr(SessionStreams, "take", count)
+    return counts
+
+
+def test_a_batch_can_carry_every_other_call() -> None:
+    assert {f"Meta.{method}" for method in batches.METHODS.values()} == META - {"Meta.Batch"}
+    for kind, method in batches.METHODS.items():
+        assert api.AnyRequest.DESCRIPTOR.fields_by_name[kind].message_type.name == f"{method}Request"
+        assert api.AnyResponse.DESCRIPTOR.fields_by_name[kind].message_type.name == f"{method}Response"
+
+
+async def test_each_request_has_the_outcome_of_its_own_call(site: Site, meta: MetaCalls) -> None:
+    for directory in ("mine", "shown", "hidden"):
+        await meta.MkDir(directory, mode="755")
+        await meta.Create(f"{directory}/f")
+    await meta.Create("mine/old")
+    await site.grant("team", path=b"mine")
+    await site.grant("team", path=b"shown", mode=Mode.READ_ONLY)
+    requests = [
+        (0, "mk_dir", {"path": "mine/d", "request_id": "1"}),
+        (0, "unlink", {"path": "mine/old", "request_id": "2"}),
+        (0, "read_dir", {"path": "shown"}),
+        (errno.EEXIST, "create", {"path": "mine/f", "request_id": "3"}),
+        (errno.EACCES, "create", {"path": "mine/g", "caller": ALICE}),
+        (errno.EROFS, "create", {"path": "shown/g"}),
+        (errno.EACCES, "get_attr", {"path": "hidden/f"}),
+        (errno.EACCES, "set_attr", {"path": "hidden/f", "mode": "777"}),
+        (errno.ENOENT, "get_attr", {"inode": await meta.inode("hidden/f")}),
+        (errno.EINVAL, "lookup", {"path": "mine/.."}),
+    ]
+    async with meta_calls(site.client("team")) as team:
+        reply = await team.batch(*[{kind: fields} for _, kind, fields in requests])
+        refusals = site.server.ports._gate._policy.refusals
+        counted = refusals["team"]
+        for (number, kind, fields), response in zip(requests, reply.responses, strict=True):
+            call = getattr(team, batches.METHODS[kind])(**fields)
+            if number:
+                alone = await refused(call, number, response.error.reason)
+                assert (response.error.code, response.error.message) == (alone.code().value[0], alone.details())
+                assert response.error.error_number == number
+            else:
+                assert (response.WhichOneof("outcome"), getattr(response, kind)) == (kind, await call)
+        assert refusals["team"] == 2 * counted >= 6
+
+
+async def test_a_request_cannot_leave_the_volume_or_the_token_of_its_batch(site: Site, meta: MetaCalls) -> None:
+    await site.admin.make_volume("other")
+    await meta.MkDir("team")
+    requests = [{"create": {"volume": volume, "path": "team/f" + volume}} for volume in ("", "vol", "other")]
+    async with meta_calls(site.admin, signed_token(site.certs, "admin", limit=LIMIT | {"name": "admin"})) as token:
+        assert await token.errnos(*requests, {}, STAT) == [0, 0, errno.EINVAL, errno.EINVAL, errno.EACCES]
+        await refused(token.batch(STAT, volume="other"), errno.EACCES)
+    await refused(meta.batch(*requests, volume=""), errno.EINVAL)
+    assert await meta.errnos(STAT, volume="missing") == [errno.ENOENT]
+    assert await meta.errnos() == []
+
+
+async def test_attempts_in_one_batch_take_effect_once(meta: MetaCalls) -> None:
+    file = (await meta.Create("a")).attributes.inode
+    await meta.Create("b")
+    swap = {"rename": {"path": "a", "new_path": "b", "exchange": True, "request_id": "1"}}
+    responses = list((await meta.batch(*[swap] * 8)).responses)
+    assert responses == responses[:1] * 8
+    assert await meta.inode("b") == file
+
+
+async def test_each_request_id_of_a_batch_counts(meta: MetaCalls, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receipts, "PER_NAME_MAX", 3)
+    assert sorted(await meta.errnos(*creates(5))) == [0] * 3 + [errno.ENOBUFS] * 2
+
+
+async def test_the_requests_of_a_batch_share_a_frame(site: Site, meta: MetaCalls, frames: list[int]) -> None:
+    root = await meta.inode("/")
+    assert await meta.errnos(*[{"get_attr": {"inode": root}}] * 64) == [0] * 64
+    assert await meta.errnos(*creates(64)) == [0] * 64
+    assert frames == [1, 64, 64]
+
+
+async def test_concurrent_calls_share_frames_of_a_bounded_size(
+    meta: MetaCalls, frames: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await meta.names()
+    monkeypatch.setattr(sessions, "_FRAME_REQUESTS", 8)
+    all_arrived, stat = asyncio.Barrier(20), User.stat
+
+    async def stat_together(*arguments: Any) -> Any:
+        await all_arrived.wait()
+        return await stat(*arguments)
+
+    monkeypatch.setattr(User, "stat", stat_together)
+    await asyncio.gather(*[meta.GetAttr("/") for _ in range(20)])
+    assert frames == [1, 8, 8, 4]
+
+
+@pytest.mark.parametrize("was_logged", [False, True])
+async def test_a_batch_that_a_failover_has_cut_in_two_takes_effect_once(tmp_path: Path, was_logged: bool) -> None:
+    async with cluster(tmp_path) as nodes, meta_calls(nodes["n1"]) as old, meta_calls(nodes["n2"]) as new:
+        await old.MkDir("d")
+        nodes.log.quorum = False
+        requests = creates(4) + creates(4, "d/")  # those in `d` still wait for their lookups when the others are logged
+        call = asyncio.ensure_future(old.errnos(*requests))
+        await until(lambda: any(b"f0" in payload for _, payload, *_ in nodes.log.pending))
+        nodes.log.lead("n2", keep=was_logged)
+        nodes.log.heal()
+        assert await call == [errno.EAGAIN] * 8
+        assert ("f0" in await new.names(), await new.names("d")) == (was_logged, [])
+        reply = await new.batch(*requests)
+        inodes = [await new.inode(request["create"]["path"]) for request in requests]
+        assert [response.create.attributes.inode for response in reply.responses] == inodes
+        assert await old.batch(*requests) == reply
+        assert len(nodes.digests) == 1
+
+
+@pytest.mark.full
+async def test_a_mirror_answers_a_batch_and_keeps_reading_without_its_source(tmp_path: Path) -> None:
+    async with sites(tmp_path, "far") as (source, mirror), meta_calls(source) as home, meta_calls(mirror) as far:
+        assert await far.errnos(*creates(8), STAT) == [0] * 9
+        assert await far.batch(*creates(8)) == await home.batch(*creates(8))
+        await source.server.stop()
+        await until(lambda: not mirror.server.leader_state.tables.forwarded)
+        assert await far.errnos(*creates(1, "new"), {"lookup": {"path": "f7"}}) == [errno.EAGAIN, 0]
+
+
+@pytest.mark.full
+async def test_a_batch_is_retried_in_the_raft_group_to_which_its_volume_has_moved(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as nodes, meta_calls(nodes.sites[1].admin) as meta:
+        volume = await nodes.create("vol", 1)
+        first = await meta.batch(*creates(8))
+        async with nodes.sites[1].admin.admin_stub() as stub:
+            await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", group=2))
+        await until(lambda: not any(nodes.sites[1].server.store.scan(keys.RECEIPT)))
+        await until(lambda: not moves.is_frozen(nodes.sites[2].server.store, volume.id))
+        assert await meta.batch(*creates(8)) == first
+
+
+# --- hostile batches ---
+
+
+async def test_an_oversized_batch_fails_as_a_whole(site: Site, meta: MetaCalls) -> None:
+    await site.grant("team")
+    await meta.MkDir("team")
+    large = {"set_xattr": {"path": "team", "name": "user.a", "value": bytes(XATTR_VALUE_MAX)}}
+    many_fields = {"set_acl": {"path": "team", "entries": [{}] * 1000}}
+    async with meta_calls(site.client("team"), signed_token(site.certs)) as token:
+        for client in (meta, token):
+            await refused(client.batch(*creates(BATCH_REQUESTS_MAX + 1, "team/")), errno.E2BIG)
+            await refused(client.batch(*[{}] * 30_000), errno.E2BIG)
+            await refused(client.batch(*[large] * 4), errno.E2BIG)
+            await refused(client.batch(*[many_fields] * 100), errno.EINVAL, "bad-request")
+        assert await meta.names("team") == []
+        assert not any(await token.errnos(*creates(BATCH_REQUESTS_MAX, "team/")))
+
+
+async def test_each_request_counts_toward_the_limit_on_calls(
+    site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "LEASE_S", 3600)
+    monkeypatch.setattr(gate, "META_CALLS_PER_NAME_MAX", 10)
+    await site.grant("team")
+    holder = await mount(site.admin)
+    await holder.mkdir(b"leased")
+    holder.frozen = True
+    async with meta_calls(site.client("team")) as team:
+        waiting = team.batch(*creates(8, "leased/"))
+        await holder.until(lambda: holder.recalled)
+        await refused(team.batch(*[STAT] * 3), errno.EAGAIN, "too-many-calls")
+        assert await team.errnos(STAT, STAT) == [0, 0]
+        waiting.cancel()
+        await until(lambda: not site.server.ports._gate._running_meta)
+
+
+async def test_the_largest_results_fit_into_the_room_that_they_reserve(meta: MetaCalls) -> None:
+    name, time = b"\xff" * NAME_MAX, {"seconds": -1, "nanos": 999_999_999}
+    await meta.Symlink(raw_path=name, raw_target=b"\xff" * (SYMLINK_MAX - 1))
+    await meta.SetAttr(raw_path=name, uid=2**32 - 2, gid=2**32 - 2, access_time=time, modify_time=time)
+    users = [{"tag": "USER", "id": 2**31 + number} for number in range(507)]
+    await meta.SetAcl("/", entries=[{"tag": "OWNER"}, {"tag": "OWNING_GROUP"}, {"tag": "OTHER"}, *users])
+    for request in (
+        api.AnyRequest(read_link={"raw_path": name}),
+        api.AnyRequest(get_acl={"path": "/"}),
+        api.AnyRequest(read_dir={"path": "/", "page_size": 1, "with_attributes": True}),
+    ):
+        [response] = (await meta.batch(request)).responses
+        assert 1000 < response.ByteSize() <= batches._large_bytes(request) + 16
+    [response] = (await meta.batch({"lookup": {"raw_path": b"\1" * NAME_MAX}})).responses
+    assert 1000 < response.ByteSize() <= batches._SMALL_BYTES / 2
+
+
+async def test_reads_that_do_not_fit_into_the_response_are_not_executed(meta: MetaCalls, frames: list[int]) -> None:
+    await meta.SetXattr("/", name="user.a", value=bytes(XATTR_VALUE_MAX))
+    read, count = {"get_xattr": {"path": "/", "name": "user.a"}}, BATCH_REQUESTS_MAX - 1
+    frames.clear()
+    *reads, change = (await meta.batch(*[read] * count, *creates(1))).responses  # the client accepts at most 4 MiB
+    answered = sum(response.HasField("get_xattr") for response in reads)
+    assert [response.error.reason for response in reads] == [""] * answered + ["response-full"] * (count - answered)
+    assert 48 < answered == sum(frames) - 1
+    assert change.HasField("create")
+
+
+async def test_many_short_listings_all_fit_into_the_response(meta: MetaCalls) -> None:
+    assert not any(await meta.errnos(*[{"read_dir": {"path": "/"}}] * BATCH_REQUESTS_MAX))
