@@ -58,7 +58,8 @@ async def _keelfs_cases(channel: grpc.aio.Channel, pids: list[int]) -> list[_Cas
     names = map(str, itertools.count())
 
     async def batch(kind: str, request: Callable[[], Any]) -> None:
-        reply = await meta.Batch(api.BatchRequest(volume=VOLUME, requests=[{kind: request()} for _ in range(BATCH)]))
+        requests = [api.AnyRequest(**{kind: request()}) for _ in range(BATCH)]
+        reply = await meta.Batch(api.BatchRequest(volume=VOLUME, requests=requests))
         if failed := [response.error for response in reply.responses if response.HasField("error")]:
             raise BenchError(f"a request of a batch has failed: {failed[0].message}")
 

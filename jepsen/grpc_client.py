@@ -52,14 +52,14 @@ class GrpcClient:
 
         The requests without an outcome are sent again in a smaller batch.
         """
-        waiting = {position: {_KINDS[call[0]]: self._request(*call)} for position, call in enumerate(calls)}
+        waiting = {position: api.AnyRequest(**{_KINDS[call[0]]: self._request(*call)}) for position, call in enumerate(calls)}
         outcomes: list[Any] = [None] * len(calls)
         deadline_s = time.monotonic() + _TIMEOUT_S
         while True:
             reply = self._send("Batch", api.BatchRequest(volume=self._volume, requests=[*waiting.values()]), deadline_s)
             for position, response in zip([*waiting], reply.responses, strict=True):
                 if response.error.code not in _UNKNOWN_NUMBERS or time.monotonic() > deadline_s:
-                    [kind] = waiting.pop(position)
+                    kind = waiting.pop(position).WhichOneof("call") or ""
                     error = OSError(response.error.error_number, f"{kind}: {response.error.message}")
                     outcomes[position] = error if response.HasField("error") else getattr(response, kind)
             if not waiting:

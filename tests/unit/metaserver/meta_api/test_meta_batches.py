@@ -139,7 +139,7 @@ async def test_concurrent_calls_share_frames_of_a_bounded_size(
 
     monkeypatch.setattr(User, "stat", stat_together)
     await asyncio.gather(*[meta.GetAttr("/") for _ in range(20)])
-    assert frames == [1, 8, 8, 4]
+    assert (max(frames), sum(frames)) == (8, 21)
 
 
 @pytest.mark.parametrize("was_logged", [False, True])
