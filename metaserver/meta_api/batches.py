@@ -1,12 +1,14 @@
 """Runs the requests of a batch concurrently, and keeps the response within the size that gRPC's clients accept by default.
 
 A read starts only when the response has room for its largest possible result. So no result is computed and then thrown away,
-and a batch of listings costs no more than one full response. Changes have small results, and always start at once.
+and a batch of listings costs no more than one full response. Changes have small results, and never wait for room.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NoReturn
 
@@ -20,6 +22,8 @@ from keelfs.metaserver.meta_api import arguments
 from keelfs.protos import meta_service_pb2 as api
 
 RESPONSE_BYTES_MAX: Final = 4 << 20
+#: An ordinary batch begins within this time. Splitting it would cost further frames and log entries.
+STEP_S: Final = 0.005
 #: The method for each field of `AnyRequest`.
 METHODS: Final = {field.name: field.name.title().replace("_", "") for field in api.AnyRequest.DESCRIPTOR.fields}
 
@@ -51,6 +55,26 @@ class RequestFailed(MetaserverError):
         self.error = error
 
 
+class _Pace:
+    """Lets the requests of a batch begin for only STEP_S in each iteration of the event loop.
+
+    Finding the grant of a deep inode takes milliseconds, and the lane of a session paces only what comes after that.
+    """
+
+    def __init__(self) -> None:
+        self._ends_s: float | None = None
+
+    async def wait(self) -> None:
+        while self._ends_s is not None and time.monotonic() > self._ends_s:  # noqa: ASYNC110  # it waits for one iteration
+            await asyncio.sleep(0)
+        if self._ends_s is None:
+            self._ends_s = time.monotonic() + STEP_S
+            asyncio.get_running_loop().call_soon(self._end_step)
+
+    def _end_step(self) -> None:
+        self._ends_s = None
+
+
 async def abort_request(code: grpc.StatusCode, message: str, trailers: Any) -> NoReturn:
     """Raise RequestFailed. In a batch, this takes the place of gRPC's `abort`, which would end the whole call."""
     details = dict(trailers)
@@ -62,9 +86,10 @@ async def run(
     requests: Sequence[api.AnyRequest], answer: Callable[[api.AnyRequest], Awaitable[api.AnyResponse]]
 ) -> api.BatchResponse:
     """Answer the requests with `answer`, which may raise RequestFailed. Cancelling this cancels all that have not finished."""
-    responses = [_RESPONSE_FULL] * len(requests)
+    responses, pace = [_RESPONSE_FULL] * len(requests), _Pace()
 
     async def respond(position: int) -> None:
+        await pace.wait()
         try:
             responses[position] = await answer(requests[position])
         except RequestFailed as failure:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import functools
@@ -263,6 +264,8 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         await self._collect_journals(volume, call)  # a leaseholder may have created the inode, and not sent it yet
+        async with self._walk_turns:  # a whole batch may have waited together
+            await asyncio.sleep(0)
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         return None

@@ -17,6 +17,7 @@ from keelfs.metaserver.admin import gate
 from keelfs.metaserver.admin.call_rules import BATCH_REQUESTS_MAX, META
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.meta_api import batches, sessions
+from keelfs.metaserver.meta_api.service import MetaService
 from keelfs.metaserver.meta_api.user import User
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.protocol import wire
@@ -42,6 +43,7 @@ def creates(count: int, prefix: str = "f") -> list[dict[str, Any]]:
 @pytest.fixture
 def frames(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of requests in each frame that has any."""
+    monkeypatch.setattr(batches, "STEP_S", 3600)
     counts, take = list[int](), SessionStreams.take
 
     def count(streams: SessionStreams, session: Any, stream: Any, raw: bytes) -> None:
@@ -217,6 +219,25 @@ async def test_each_request_counts_toward_the_limit_on_calls(
         assert await team.errnos(STAT, STAT) == [0, 0]
         waiting.cancel()
         await until(lambda: not site.server.ports._gate._running_meta)
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_the_event_loop_runs_between_the_slow_requests_of_a_batch(
+    meta: MetaCalls, monkeypatch: pytest.MonkeyPatch, is_missing: bool
+) -> None:
+    inode, find = 999 if is_missing else await meta.inode("/"), MetaService._granted_directory
+    in_this_iteration, counts = list[None](), list[int]()
+
+    def count(*arguments: Any) -> bytes:
+        in_this_iteration.append(None)
+        counts.append(len(in_this_iteration))
+        asyncio.get_running_loop().call_soon(in_this_iteration.clear)
+        return find(*arguments)
+
+    monkeypatch.setattr(batches, "STEP_S", -1)
+    monkeypatch.setattr(MetaService, "_granted_directory", count)
+    assert await meta.errnos(*[{"get_attr": {"inode": inode}}] * 32) == [errno.ENOENT * is_missing] * 32
+    assert max(counts) <= 2
 
 
 async def test_the_largest_results_fit_into_the_room_that_they_reserve(meta: MetaCalls) -> None:
