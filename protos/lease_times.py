@@ -14,5 +14,8 @@ TRUSTED_S: Final = 3.5
 LINK_AGE_S: Final = 0.75
 #: How long, by default, the kernel caches the names and attributes that a mount returns.
 CACHED_S: Final = 1.0
+#: How long a mount shows the times of a busy directory after it has received them. They may lag by a second, and the rest of
+#: that second is for their way to the mount.
+BUSY_TIMES_S: Final = 0.5
 #: The maximum rate of the leader's clock relative to a mount's clock.
 CLOCK_RATE_MAX: Final = 1.1

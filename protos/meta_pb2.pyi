@@ -5008,6 +5008,7 @@ class Notification(_message.Message):
     LIMITS_CHANGED_FIELD_NUMBER: _builtins.int
     QUOTA_WANTED_FIELD_NUMBER: _builtins.int
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
+    BUSY_DIRECTORY_FIELD_NUMBER: _builtins.int
     group_changed: _builtins.bytes
     """An encoded GroupChange. It is bytes so that the leader encodes it once for all members."""
     @_builtins.property
@@ -5050,6 +5051,10 @@ class Notification(_message.Message):
     def quota_wanted(self) -> Global___QuotaWanted:
         """Other clients need quota, so this one should return what it does not use."""
 
+    @_builtins.property
+    def busy_directory(self) -> Global___BusyDirectory:
+        """A directory's mtime and ctime may change without notice from now on."""
+
     def __init__(
         self,
         *,
@@ -5064,12 +5069,13 @@ class Notification(_message.Message):
         limits_changed: Global___LimitsChanged | None = ...,
         quota_wanted: Global___QuotaWanted | None = ...,
         group_changed: _builtins.bytes = ...,
+        busy_directory: Global___BusyDirectory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "watch_ended", "recall", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "group_changed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "watch_ended", "recall", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "group_changed", "busy_directory"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -5130,6 +5136,38 @@ class InvalEntry(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InvalEntry: _TypeAlias = InvalEntry  # noqa: Y015
+
+@_typing.final
+class BusyDirectory(_message.Message):
+    """Several mounts are changing a directory, so its mtime and ctime are no longer watched. Its other attributes still are.
+    This precedes each answer that shows the directory without watching its times.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    ATTR_FIELD_NUMBER: _builtins.int
+    AGO_S_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    attr: _builtins.bytes
+    """Its present attributes. The client takes only the times, and shows them for at most BUSY_TIMES_S (lease_times.py)."""
+    ago_s: _builtins.float
+    """The seconds since another session has last changed a name in it."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        attr: _builtins.bytes = ...,
+        ago_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_s", b"ago_s", "attr", b"attr", "ino", b"ino"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BusyDirectory: _TypeAlias = BusyDirectory  # noqa: Y015
 
 @_typing.final
 class WatchEnded(_message.Message):

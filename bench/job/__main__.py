@@ -115,9 +115,11 @@ def _measure(options: argparse.Namespace, setup: Setup, system: str, job: Job) -
         print(f"{system} runs in {running.system.home}. Process IDs: {pids}", file=sys.stderr)
         if options.wait:
             _await_signal()
+        idle_rate = running.idle_rate() if system == SIMULATED and options.pause else 0.0
         for phase, step in schedule:
             time.sleep(options.pause if phase in ("start", "save", "failover") else 0)
-            results[phase].samples.append(sample := running.measure(phase, step, options.limit))
+            sample = running.measure(phase, step, options.limit)
+            results[phase].samples.append(sample._replace(idle_cpu_s=idle_rate * sample.seconds))
             print(progress(Result(system, job, phase, [sample])), file=sys.stderr)
             if sample.unfinished:
                 break

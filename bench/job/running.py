@@ -29,6 +29,7 @@ KEELFS: Final = "keelfs"
 JUICEFS: Final = "juicefs"
 SIMULATED: Final = "simulated"
 _MOUNTS_PER_PROCESS: Final = 250
+_IDLE_S: Final = 3.0
 
 
 class Sample(NamedTuple):
@@ -41,6 +42,7 @@ class Sample(NamedTuple):
     mounts_cpu_s: float
     changes: int
     counts: Counter[str]
+    idle_cpu_s: float = 0.0  # what the servers would have used in this time without the phase, mostly for renewing leases
 
 
 class _CountedKeelFS(KeelFS3):
@@ -115,6 +117,12 @@ class RunningJob:
 
     def _counts(self) -> Counter[str]:
         return counters.read(self.mount_pids if isinstance(self.system, KeelFS3) else [])
+
+    def idle_rate(self) -> float:
+        """Measure the servers' CPU seconds per second, while the ranks do nothing."""
+        servers_s, began_s = cpu_s(self.system.server_pids), time.monotonic()
+        time.sleep(_IDLE_S)
+        return (cpu_s(self.system.server_pids) - servers_s) / (time.monotonic() - began_s)
 
     def measure(self, phase: str, step: int, limit_s: float) -> Sample:
         """Run a phase and measure it. The phase "failover" is a save that loses its leader."""

@@ -96,7 +96,7 @@ class SimulatedKernel:
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
-        self._files.expect_repeated_lookups(CALLER.get().pid)
+        self._files.expect_repeated_lookups(CALLER.get().pid, of_file=call == self._open)
         return await call(path)
 
     async def _open(self, path: str) -> int:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
@@ -14,6 +15,8 @@ from bench.job.workload import PHASES, Job
 
 _TITLES: Final = {KEELFS: "KeelFS", JUICEFS: "JuiceFS", SIMULATED: "KeelFS, simulated"}
 _COLUMNS: Final = ("time", "slowest call", "CPU per rank", "requests per rank", "invalidations per change", "disconnected")
+_SPEED: Final = "speed relative to JuiceFS"
+_GROWTH: Final = {"servers_ms": "servers' CPU per rank, relative to the fewest mounts", "beyond_idle_ms": "without idle load"}
 _RARE: Final = 0.05  # kinds with fewer requests per rank are not listed
 
 
@@ -36,6 +39,10 @@ class Result(NamedTuple):
     @property
     def servers_ms(self) -> float:
         return median(sample.servers_cpu_s for sample in self.samples) * 1e3 / self.job.ranks
+
+    @property
+    def beyond_idle_ms(self) -> float:
+        return median(max(sample.servers_cpu_s - sample.idle_cpu_s, 0) for sample in self.samples) * 1e3 / self.job.ranks
 
     @property
     def mounts_ms(self) -> float:
@@ -83,26 +90,33 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([f"| {' | '.join(head)} |", "|---" * len(head) + "|", *lines]) if lines else ""
 
 
+def _ratio(result: Result, base: Result, figure: Callable[[Result], float]) -> str:
+    return f"{figure(result) / figure(base):.2f}" if result.is_complete and base.is_complete and figure(base) else ""
+
+
 def tables(results: Sequence[Result]) -> str:
     """Make a table for the real mounts, one for the simulated ones, and one of the requests in the largest jobs."""
     real, simulated, requests = [], [], []
-    peers = {(result.job, result.phase): result.cells() for result in results if result.system == JUICEFS}
+    peers = {(result.job, result.phase): result for result in results if result.system == JUICEFS}
     ours = [result for result in results if result.system != JUICEFS]
     for phase in PHASES:
-        largest = {}
+        largest, smallest = {}, None
         for result in sorted((result for result in ours if result.phase == phase), key=lambda result: result.job):
             row = [phase, f"{result.job.mounts:,}", *result.cells()]
             if result.system == SIMULATED:
-                simulated.append(row)
+                smallest = smallest or result
+                simulated.append([*row, *(_ratio(result, smallest, attrgetter(figure)) for figure in _GROWTH)])
+            elif (peer := peers.get((result.job, phase))) is not None:
+                real.append([*row, *peer.cells()[:3], _ratio(peer, result, attrgetter("seconds"))])
             else:
-                real.append([*row, *peers.get((result.job, phase), [""] * 3)[:3]])
+                real.append([*row, *[""] * 4])
             if result.is_complete:
                 kind = "simulated" if result.system == SIMULATED else "real"
                 largest[kind] = [phase, f"{result.job.mounts:,} {kind}", result.kinds(REQUEST)]
         requests += [row for row in largest.values() if row[-1]]
     parts = (
-        _table(["phase", "real mounts", *_COLUMNS, *(f"JuiceFS: {column}" for column in _COLUMNS[:3])], real),
-        _table(["phase", "simulated mounts", *_COLUMNS], simulated),
+        _table(["phase", "real mounts", *_COLUMNS, *(f"JuiceFS: {column}" for column in _COLUMNS[:3]), _SPEED], real),
+        _table(["phase", "simulated mounts", *_COLUMNS, *_GROWTH.values()], simulated),
         _table(["phase", "mounts", "requests per rank, by kind"], requests),
     )
     return "\n\n".join(filter(None, parts))

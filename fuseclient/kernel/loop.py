@@ -561,7 +561,7 @@ class KernelDriver:
         if code == errno.ENOENT and route.opcode in STALE_IF_MISSING:
             code = errno.ESTALE
         if code == errno.ESTALE:
-            self._ctx.operations.expect_repeated_lookups(caller.pid)
+            self._ctx.operations.expect_repeated_lookups(caller.pid, of_file=route.opcode == Opcode.OPEN)
         self._send_error(unique, code)
         if route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
             # Forget the handle's failed write only after the answer. If this worker died before answering, its successor would

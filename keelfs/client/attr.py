@@ -217,6 +217,16 @@ def with_atime(attr: Attr, atime_ns: int) -> Attr:
     return Attr(bytes(raw))
 
 
+def with_later_times(attr: Attr, other: Attr) -> Attr:
+    """Return `attr` with the mtime and ctime of `other` if that has a later version. The version stays as it is."""
+    if other.version <= attr.version:
+        return attr
+    raw = bytearray(attr.raw)
+    for times in (slice(_MTIME_S, _ATIME_NSEC), slice(_MTIME_NSEC, _MODE)):
+        raw[times] = other.raw[times]
+    return Attr(bytes(raw))
+
+
 def with_later_atime(attr: Attr, other: Attr) -> Attr:
     """Return `attr` with the atime of `other` if that is later, unless the ctime shows that `attr` has changed since."""
     if attr.raw == other.raw:

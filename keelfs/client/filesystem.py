@@ -174,8 +174,8 @@ class FileSystem:
         if self._is_uncached:
             cache.allow_caching(False)
 
-    def expect_repeated_lookups(self, pid: int) -> None:
-        self.cache.repeated_lookups.expect(pid)
+    def expect_repeated_lookups(self, pid: int, *, of_file: bool = False) -> None:
+        self.cache.repeated_lookups.expect(pid, of_file=of_file)
 
     def is_cut_off(self) -> bool:
         return not self.cache.meta.connected

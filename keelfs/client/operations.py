@@ -361,7 +361,7 @@ class Operations(Protocol):
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""
 
-    def expect_repeated_lookups(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int, *, of_file: bool = False) -> None:
         """Called when the kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
 
     def forget(self, inodes: Sequence[int]) -> None: ...

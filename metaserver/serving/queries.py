@@ -226,6 +226,9 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
             # The mount caches the absence of the name, so it needs an invalidation when the name is created.
             query.interest.saw_name(stream, parent, name)
+            if query.interest.has_partial_watch(stream, parent):
+                # A create or a rename may follow, for which the kernel reads the directory's attributes. So renew its times.
+                query.interest.saw(stream, reads.getattr(query.txn, parent))
             wire.encode_error(stream.frame, request.id, error)
             return None
         raise

@@ -39,6 +39,8 @@ from keelfs.protos.session_limits import HELD_MAX
 
 #: A directory is contended for this long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
+#: A directory is busy while two sessions have changed names in it within this time. Its times are then not watched.
+BUSY_S: Final = 1.0
 _CONTENDED_MAX: Final = 1 << 16
 #: Removing a stream's watches scans the whole watch table, so it is batched. Ended streams are purged once they exceed
 #: 1/_BATCH_SHARE of all streams, and a stream at its limit loses 1/_BATCH_SHARE of its watches at once.
@@ -53,6 +55,15 @@ class _LastChange(NamedTuple):
     session: int = 0
     at_s: float = -math.inf
     other_s: float = -math.inf
+    made_s: float = -math.inf  # the time of the directory's mkdir, which makes it contended, but not busy
+    follows_other: bool = False  # the change before the last was another session's
+
+    def then(self, session: int, now_s: float) -> _LastChange:
+        """Return the record after one more change."""
+        return _LastChange(session, now_s, self.last_by_others_s(session), self.made_s, session != self.session)
+
+    def is_busy(self, now_s: float) -> bool:
+        return self.made_s < self.other_s and now_s < self.other_s + BUSY_S
 
     def last_by_others_s(self, session: int) -> float:
         """Return the time of the last change by a session other than `session`."""
@@ -164,8 +175,29 @@ class CacheInterest:
     # --- watches ---
 
     def saw(self, stream: Stream, inode: Inode) -> None:
-        """Record that the stream was sent an inode's attributes or contents."""
-        self._watch_inode(stream, inode.ino, inode.parent)
+        """Record that the stream was sent an inode's attributes or contents. A busy directory gets a partial watch."""
+        if inode.ino in self._last_changes and self._leaves_times_unwatched(stream, inode):
+            self._table.watch_inode(stream.bit, inode.ino, partial=True)
+            stream.notify_busy(
+                inode, self._acknowledgements.clock() - self._last_changes[inode.ino].last_by_others_s(stream.session)
+            )
+            self._enforce_limit(stream)
+        else:
+            self._watch_inode(stream, inode.ino, inode.parent)
+
+    def _leaves_times_unwatched(self, stream: Stream, directory: Inode) -> bool:
+        last = self._last_changes[directory.ino]
+        # BusyDirectory tells a mount that it has company. So one that has made the last two changes must not get it, or its
+        # bulk work would earn no lease.
+        is_alone = last.session == stream.session and not last.follows_other
+        if is_alone or not last.is_busy(self._acknowledgements.clock()):
+            return False
+        watching = self._table.of(directory.ino).attributes | self._table.of(directory.parent).covering(directory.ino)
+        return bool(stream.bit & ~watching)
+
+    def has_partial_watch(self, stream: Stream, ino: int) -> bool:
+        watchers = self._table.of(ino)
+        return bool(stream.bit & watchers.inode & ~watchers.attributes)
 
     def saw_open(self, stream: Stream, inode: Inode) -> None:
         """Record that the stream has opened an inode.
@@ -277,8 +309,10 @@ class CacheInterest:
             # A resent operation (`result.again`) changes nothing. It is matched to the stored result only by its seq, so its
             # fields cannot be trusted to say what to invalidate.
             if is_shared and not result.again and not self._is_leased(item, result):
-                invalidate(self._invalidations(inode.volume), others, item.op, result)
                 self._note_change(item, result, inode)
+                invalidations = self._invalidations(inode.volume)
+                invalidations.busy = self._busy_directories(item, result, inode)
+                invalidate(invalidations, others, item.op, result)
             if author is not None:
                 self._watch_result(author, item, result, inode)
         if self._current is not None and not item.is_step:  # a run waits for the acknowledgements of all its steps
@@ -296,24 +330,37 @@ class CacheInterest:
 
     def _note_change(self, item: Item, result: Result, inode: Inode) -> None:
         """Mark the operation's directories as contended, and wait for the proxies whose grants it may affect."""
-        for directory in filter(None, (result.parent, result.parent2, inode if type(item.op) is ops.MkDir else None)):
-            other_s = self._last_changes.get(directory.ino, _UNCHANGED).last_by_others_s(item.session)
-            self._last_changes.put(directory.ino, _LastChange(item.session, self._acknowledgements.clock(), other_s))
+        now_s = self._acknowledgements.clock()
+        for directory in filter(None, (result.parent, result.parent2)):
+            self._last_changes.put(directory.ino, self._last_changes.get(directory.ino, _UNCHANGED).then(item.session, now_s))
+        if type(item.op) is ops.MkDir:
+            self._last_changes.put(inode.ino, _LastChange(item.session, now_s, made_s=now_s))
         if type(item.op) in _REGRANTING and (inode.is_dir or (result.other or inode).is_dir):
             invalidations = self._invalidations(inode.volume)
             invalidations.notified.update([proxy for proxy, watches in invalidations.proxies.items() if watches.has_subtrees])
+
+    def _busy_directories(self, item: Item, result: Result, inode: Inode) -> list[int]:
+        """Return the operation's busy directories, if it changes no attribute of theirs but the times."""
+        may_change_links = inode.is_dir or (result.other or inode).is_dir
+        if may_change_links or item.at_ns or item.is_step:  # a journal was not made among other mounts' changes
+            return []
+        directories, now_s = filter(None, (result.parent, result.parent2)), self._acknowledgements.clock()
+        return [directory.ino for directory in directories if self._last_changes[directory.ino].is_busy(now_s)]
 
     def _watch_result(self, author: Stream, item: Item, result: Result, inode: Inode) -> None:
         """Record what the author can cache from the result: the operation's names, their directories, and the inodes."""
         op: Any = item.op
         parent = result.parent
         if parent is not None:
-            self.saw(author, parent)
+            for directory in filter(None, (parent, result.parent2)):
+                # A leaseholder has no company, and a stored result may not have the present times.
+                if item.at_ns or result.again:
+                    self._watch_inode(author, directory.ino, directory.parent)
+                else:
+                    self.saw(author, directory)
             self.saw_name(author, parent.ino, getattr(op, "name", b""))
             if type(op) is ops.Rename:
-                target = result.parent2 or parent
-                self.saw(author, target)
-                self.saw_name(author, target.ino, op.name2)
+                self.saw_name(author, (result.parent2 or parent).ino, op.name2)
         if type(op) is ops.MkDir:
             self.saw_listing(author, inode.ino)  # the author knows that it is empty, without ever listing it
         for result_inode in (inode,) if result.other is None else (inode, result.other):
@@ -432,7 +479,7 @@ class CacheInterest:
         for inode in (directory, *files) if others or invalidations.proxies else ():
             invalidations.notify_watchers(others, inode, inode.parent)
         if leaseholder is not None:  # it caches the attributes even if the lease is refused
-            self.saw(leaseholder, directory)
+            self._watch_inode(leaseholder, directory.ino, directory.parent)
         seq = next(self._acknowledgements.own_seqs)
         self._await_acknowledgements(
             invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], refill_max)

@@ -6,7 +6,7 @@ its next change ends the watch, with a single notification that contains no name
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -44,6 +44,7 @@ class Invalidations:
     moved: list[tuple[int, int, set[int]]] = field(default_factory=list)
     #: One tuple for each inode for which WatchEnded was sent: (inode, the notified sessions that may have cached opens).
     ended: list[tuple[int, set[int]]] = field(default_factory=list)
+    busy: Collection[int] = ()  # the busy directories of which the current operation changes no attribute but the times
 
     def name_changed(self, others: int, directory: Inode, name: bytes) -> int:
         """Invalidate a name, and the times of its directory. Returns the streams that had a watch on just this name."""
@@ -129,13 +130,17 @@ class Invalidations:
     def notify_watchers(
         self, others: int, inode: Inode, parent: int, *, data: bool = False, by_name: int | None = None
     ) -> list[Stream]:
-        """Send InvalInode to the streams that watch an inode, directly or through `parent`. Returns the notified streams."""
+        """Send InvalInode to the streams that watch an inode, directly or through `parent`. Returns the notified streams.
+
+        For a busy directory, send BusyDirectory instead, and only to the streams that watch its times.
+        """
         table, ino = self.table, inode.ino
-        keep_pages = inode.is_reg and not data
+        is_busy = ino in self.busy
+        keep_partial = is_busy or (inode.is_reg and not data)
         self.subjects.add((ino, ANY_CHANGE))
         self.watched.update((ino, parent))
         covered = self._charge(table.of(parent).covering(ino) & others, parent)
-        direct = table.end_inode_watches(others, ino, keep_pages=keep_pages)
+        direct = table.end_inode_watches(others, ino, keep_partial=keep_partial)
         # The inode may have left these streams' grants, but they are notified anyway. `name_changed` has checked that they may
         # see its former directory.
         saw_it_leave = covered | by_name if by_name is not None and parent != inode.parent else 0
@@ -143,11 +148,15 @@ class Invalidations:
         outside = 0
         for slot in slots(covered | direct | (by_name or 0)):
             stream = self.streams[slot]
-            if saw_it_leave & stream.bit or _sees(stream, inode):
-                stream.notify_inode(ino, data)
-                recipients.append(stream)
-            else:
+            if not (saw_it_leave & stream.bit or _sees(stream, inode)):
                 outside |= stream.bit
+                continue
+            recipients.append(stream)
+            if is_busy:
+                stream.notify_busy(inode)
+                stream.ask_for_acknowledgement()  # until then, the mount takes its old times for exact
+            else:
+                stream.notify_inode(ino, data)
         self.notified.update(recipients)
         self.end_watches(outside & direct, ino)
         self.end_watches(outside & covered, parent)
@@ -155,9 +164,9 @@ class Invalidations:
             # Exclude the inode from the directory watch. Otherwise one file that keeps changing, such as a log, would use up
             # the credit of its whole directory.
             table.exclude(parent, ino)
-            if keep_pages:
-                # The mounts keep the file's pages, so the next change of its contents must still reach them.
-                table.watch_inode(covered, ino, only_pages=True)
+            if keep_partial:
+                # The mounts keep the file's pages or the directory's other attributes, so a change of those must reach them.
+                table.watch_inode(covered, ino, partial=True)
         return recipients
 
 

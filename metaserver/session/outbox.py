@@ -10,11 +10,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from keelfs.core.model import Inode
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.session.endings import (
     SLOW,
     Ending,
 )
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
 FRAME_BYTES_AIM: Final = 1 << 20
@@ -112,6 +114,14 @@ class Outbox:
         invalidation.parent = parent
         invalidation.name = name
         self._on_invalidation_queued()
+
+    def notify_busy(self, directory: Inode, ago_s: float = 0.0) -> None:
+        """Queue BusyDirectory. It needs no acknowledgement, but must be sent at once, because the times in it age."""
+        busy = self.frame.notifications.add().busy_directory
+        busy.ino = directory.ino
+        busy.attr = wire.encode_attr(directory)
+        busy.ago_s = ago_s
+        self.wake()
 
     def notify_watch_ended(self, ino: int, entries: bool) -> None:
         """Queue WatchEnded."""

@@ -6,6 +6,9 @@ The invariant (L11) is that a stream may have cached
     a name, or its absence     only with a watch on that name, or a directory watch
     a listing                  only with a directory watch
     an inode                   only with a watch on it, or a directory watch on its `parent` that does not exclude it
+
+A watch on an inode may leave out what changes most often: the attributes of a file whose pages stay cached, or the times of a
+busy directory (decision 0109). Such a watch is *partial*.
 """
 
 from __future__ import annotations
@@ -51,8 +54,7 @@ class Watchers:
     """The streams that watch one inode."""
 
     inode: int = 0
-    # The streams in `inode` that also cache the attributes. The other streams in `inode` cache only the file's contents.
-    attributes: int = 0
+    attributes: int = 0  # the streams in `inode` that watch all attributes. The others have partial watches
     directory: int = 0
     credit: int = 0  # the invalidations that the directory watches may still cause together
     excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
@@ -101,11 +103,11 @@ class WatchTable:
 
     # --- adding ---
 
-    def watch_inode(self, streams: int, ino: int, *, only_pages: bool = False) -> None:
+    def watch_inode(self, streams: int, ino: int, *, partial: bool = False) -> None:
         watchers = self._touch(streams, ino)
         self._count(streams & ~watchers.inode, 1)
         watchers.inode = _union(watchers.inode, streams)
-        if not only_pages:
+        if not partial:
             watchers.attributes = _union(watchers.attributes, streams)
 
     def watch_name(self, stream: int, directory: int, name: bytes) -> None:
@@ -147,16 +149,16 @@ class WatchTable:
         watchers.credit -= invalidations
         return True
 
-    def end_inode_watches(self, streams: int, ino: int, *, keep_pages: bool = False) -> int:
+    def end_inode_watches(self, streams: int, ino: int, *, keep_partial: bool = False) -> int:
         """End these streams' watches on an inode, and return the streams that need an invalidation.
 
-        With `keep_pages`, only the watches on the attributes end, and those on the file's pages remain.
+        With `keep_partial`, partial watches remain, and the others become partial.
         """
         watchers = self.of(ino)
-        ended = streams & (watchers.attributes if keep_pages else watchers.inode)
+        ended = streams & (watchers.attributes if keep_partial else watchers.inode)
         if ended:
             watchers.attributes &= ~ended
-            if not keep_pages:
+            if not keep_partial:
                 watchers.inode ^= ended
                 self._count(ended, -1)
                 self._drop_if_empty(ino)

@@ -582,6 +582,28 @@ def changing_listing(place: Place) -> Check:
     return check
 
 
+def busy_directory(place: Place) -> Check:
+    """Both mounts change one directory. Its times never go back, and are soon equal. Its mode and link count are exact."""
+
+    def check(place: Place) -> None:
+        (place.here / "busy").mkdir()
+        here, there = tops = place.here / "busy", place.there / "busy"
+        shown = dict.fromkeys(tops, 0)
+        for number, top in enumerate(tops * 4):
+            (top / str(number)).symlink_to("nowhere")
+            stored_ns = shown[top] = (top / str(number)).lstat().st_mtime_ns
+            for other in tops:
+                before_ns, shown[other] = shown[other], other.stat().st_mtime_ns
+                assert before_ns <= shown[other] <= stored_ns
+        wait_for(lambda: here.stat().st_mtime_ns == there.stat().st_mtime_ns, "equal times")
+        (there / "below").mkdir()
+        there.chmod(0o700)
+        assert (stat.S_IMODE(here.stat().st_mode), here.stat().st_nlink) == (0o700, 3)
+        shutil.rmtree(here)
+
+    return check
+
+
 def clone(place: Place) -> Check:
     copies = (f"{place.name}.clone", "clone")
     place.stage.run("file", "clone", place.here, place.here.parent / copies[0])
@@ -972,6 +994,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     removed_while_open,
     special_renames,
     changing_listing,
+    busy_directory,
     clone,
     shared_range,
     in_place,

@@ -59,6 +59,7 @@ FINDINGS = {
     "reads-without-lease": ([], "no mount shows an old state"),
     "shows-changes-early": (["delay"], "no mount goes behind another"),
     "keeps-unwatched-attributes": (["drift_clocks"], "old state|goes behind|the current ACL"),
+    "keeps-busy-times": ([], "only a busy directory lags"),
     "keeps-permissions": (["drift_clocks"], "every mount enforces the current ACL"),
     "misses-new-acls": (["drift_clocks"], "every mount shows the current ACL"),
     "inherits-only-modes": ([], "a new file inherits the current default ACL"),

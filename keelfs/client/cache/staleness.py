@@ -30,6 +30,11 @@ class Overtakes(Generic[K]):
             self._floor = tick
         self._marked[key] = tick
 
+    def advance(self) -> int:
+        """Return a tick that is later than those of all requests sent so far, without marking their answers."""
+        self.tick += 1
+        return self.tick
+
     def mark_all(self) -> None:
         self.tick = self._floor = self.tick + 1
         self._marked = {}

@@ -21,7 +21,7 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.number_set import PAGES_MAX
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr, times_of, with_atime
+from keelfs.client.attr import Attr, times_of
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.used_files import BATCH_MAX, UsedFiles
@@ -68,11 +68,8 @@ class AccessTimes:
 
     def note(self, ino: int) -> None:
         """Record that the inode was read."""
-        attrs = self._cache.attrs
-        attr = attrs.get(ino)
         self._last_ns = now_ns = self._cache.meta.time.now_ns()
-        if attr is not None:
-            attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
+        self._cache.attrs.set_atime(ino, now_ns)
         if not self._unreported:
             self._alarm.reset(BATCH_S)  # the alarm may be set for the use map's report, which is due much later
         self._unreported[ino] = None

@@ -370,7 +370,7 @@ class Attributes:
             file.in_kernel.expect_write()
         if name == _CAPABILITY and self._is_dirty(ino):
             raise FsError(errno.ENODATA)
-        attr = None if self._cache.always_asks else self._attrs.get(ino)
+        attr = None if self._cache.always_asks else self._attrs.get_watched(ino)
         if attr is not None and self._cache.xattrs.is_absent(attr, name):
             raise FsError(errno.ENODATA if name.startswith(_NAMESPACES) else errno.EOPNOTSUPP)
         if name not in ACL_NAMES:

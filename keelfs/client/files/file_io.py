@@ -88,7 +88,7 @@ class FileIo:
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         tick = self._attrs.tick
-        checked = self._attrs.get(parent) or self._attrs.former.get(parent)  # what the kernel last got of the directory
+        checked = self._attrs.get_watched(parent) or self._attrs.former.get(parent)  # what the kernel has last got
         try:
             attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
         except FsError as error:

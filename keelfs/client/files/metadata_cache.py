@@ -90,7 +90,7 @@ class MetadataCache:
         self.kernel: KernelCache | None = None
         self.always_asks = False  # lookup, opendir, and reads of attributes and flags use no cached answer
         self.on_lock_granted: Callable[[int], None] | None = None
-        self.attrs = AttrCache(attrs_max)
+        self.attrs = AttrCache(attrs_max, lambda: asyncio.get_running_loop().time())
         self.root_attr: Attr | None = None  # last known, used while the service is unreachable
         self.dirs = DirCache(entries_max, huge, self.attrs.pinned)
         self.files: dict[int, OpenFile] = {}
@@ -106,11 +106,12 @@ class MetadataCache:
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
         self._cached_before_reset: set[int] = set()  # the inodes that the kernel cached before a reset
+        self._expiring: set[int] = set()  # the busy directories for which `_expire_times` is scheduled
         self._tasks = BackgroundTasks()
         data.on_commit = self.committed
         self.reservation = reservation or QuotaReservation(meta)
         self.reservation.run_in_background = self.run_in_background
-        self.reservation.attr_of = self.attrs.get
+        self.reservation.attr_of = self.attrs.get_watched
 
     def attach_kernel(self, kernel: KernelCache) -> None:
         self.kernel, self.pages = kernel, Recent(_KERNEL_PAGES_MAX)
@@ -288,6 +289,8 @@ class MetadataCache:
             self._changed(notification.inval_inode.ino, notification.inval_inode.data)
             if notification.inval_inode.whole_snapshot:
                 self._snapshot_deleted(notification.inval_inode.ino >> INO_BITS)
+        elif kind == "busy_directory":
+            self._note_busy(parse(notification.busy_directory.attr))
         elif kind == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
         elif kind == "limits_changed":
@@ -301,6 +304,27 @@ class MetadataCache:
             self.attrs.drop(parent)
             if self.kernel is not None:
                 self.kernel.invalidate_entry(parent, name)
+
+    def _note_busy(self, attr: Attr) -> None:
+        """Take the times of a directory that several mounts are changing, and make the kernel drop them when they expire."""
+        ino = attr.ino
+        was_busy = self.attrs.note_busy(attr)
+        self._stop_prefetch(ino)
+        if self.kernel is None:
+            return
+        self.kernel.note_remote_change(ino)
+        if ino not in self._expiring:
+            self._expiring.add(ino)
+            asyncio.get_running_loop().call_later(self.attrs.busy_s(ino), self._expire_times, self.kernel, ino)
+        if not was_busy:  # so that a single change by another mount shows at once
+            self.kernel.invalidate_inode(ino, data=False)
+
+    def _expire_times(self, kernel: KernelCache, ino: int) -> None:
+        kernel.invalidate_inode(ino, data=False)
+        if left_s := self.attrs.busy_s(ino):  # newer times have arrived, which the kernel may get next
+            asyncio.get_running_loop().call_later(left_s, self._expire_times, kernel, ino)
+        else:
+            self._expiring.remove(ino)
 
     def in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
         """Return an awaitable that completes when no program can see the invalidated state, or None if that already holds.
@@ -367,7 +391,11 @@ class MetadataCache:
         file = self.files.get(ino)
         if file is not None:
             file.stale, file.has_own_watch = True, False
-        elif (directory := self.dirs.get(ino)) is not None:
+        else:
+            self._stop_prefetch(ino)
+
+    def _stop_prefetch(self, ino: int) -> None:
+        if (directory := self.dirs.get(ino)) is not None:
             directory.misses = directory.credit.misses = 0  # a listing is not worth prefetching while another mount changes it
 
     def _changed(self, ino: int, data: bool) -> None:

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Final
 
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, type_of
 from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.files.access_times import AccessTimes
@@ -52,11 +53,14 @@ class Namespace:
         self._files = cache.files
         self._listings = listings
         self._repeated_lookups = cache.repeated_lookups
+        self._asking: dict[tuple[int, bytes], asyncio.Event] = {}  # the lookups in flight, by directory and name
 
     # lookup
 
-    def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        if (self._repeated_lookups.pids and self._repeated_lookups.expected(caller.pid)) or self._cache.always_asks:
+    def lookup(
+        self, parent: int, name: bytes, caller: Caller, *, may_wait: bool = True
+    ) -> Attr | Awaitable[Attr | None] | None:
+        if (self._repeated_lookups.pids and self._must_hold(parent, name, caller)) or self._cache.always_asks:
             return self.ask_server(self._dirs.at(parent), name, caller)
         directory, ino = self._dirs.get(parent), None
         if directory is not None:
@@ -75,7 +79,22 @@ class Namespace:
             return attr if file is None else file.shown(attr)
         if len(name) > NAME_MAX:
             raise FsError(errno.ENAMETOOLONG)
-        return self._ask(parent, name, caller)
+        return self._ask_once(parent, name, caller) if may_wait else self._ask(parent, name, caller)
+
+    async def _ask_once(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
+        """Ask for a name, unless a lookup in flight brings it into the cache. The ranks of a job all want the same names."""
+        if (answered := self._asking.get((parent, name))) is not None:
+            await answered.wait()
+            return await result_of(self.lookup(parent, name, caller, may_wait=False))
+        self._asking[parent, name] = asyncio.Event()
+        try:
+            return await self._ask(parent, name, caller)
+        finally:
+            self._asking.pop((parent, name)).set()
+
+    def _must_hold(self, parent: int, name: bytes, caller: Caller) -> bool:
+        item = self._dirs.at(parent).names.get(name)
+        return self._repeated_lookups.expected(caller.pid, is_directory=item is not None and item.type == DIRECTORY_TYPE)
 
     async def _ask(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
         directory = self._dirs.at(parent)

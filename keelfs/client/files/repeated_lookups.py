@@ -30,28 +30,28 @@ class RepeatedLookups:
     def __init__(self, meta: MetaApi) -> None:
         self._meta = meta
         self._held: dict[int, asyncio.TimerHandle] = {}
-        # Processes that are expected to repeat a lookup: until when, and for how many more lookups.
-        self.pids: BoundedMap[int, tuple[float, int]] = BoundedMap(_PIDS_MAX)
+        # Processes that are expected to repeat a lookup: until when, for how many more lookups, and whether only of files.
+        self.pids: BoundedMap[int, tuple[float, int, bool]] = BoundedMap(_PIDS_MAX)
 
-    def expect(self, pid: int) -> None:
-        """Expect this process to repeat its lookups, because the kernel got ESTALE for its system call."""
-        self.pids.put(pid, (time.monotonic() + HOLD_S, LOOKUPS_MIN))
+    def expect(self, pid: int, *, of_file: bool = False) -> None:
+        """Expect this process to repeat its lookups, because the kernel got ESTALE. `of_file`: for the open of a file."""
+        self.pids.put(pid, (time.monotonic() + HOLD_S, LOOKUPS_MIN, of_file and not self.expected(pid, is_directory=True)))
 
-    def expected(self, pid: int) -> bool:
+    def expected(self, pid: int, *, is_directory: bool = False) -> bool:
         """Whether a lookup of this process has to hold the inode that it finds."""
         if pid not in self.pids:
             return False
-        until_s, lookups = self.pids[pid]
+        until_s, lookups, of_file = self.pids[pid]
         if lookups <= 0 and time.monotonic() > until_s:
             del self.pids[pid]
             return False
-        return True
+        return not (of_file and is_directory)
 
     def begin(self, pid: int) -> bool:
         """Count a lookup that is being sent, and return whether it is `expected`."""
         if is_expected := self.expected(pid):
-            until_s, lookups = self.pids[pid]
-            self.pids.put(pid, (until_s, lookups - 1))
+            until_s, lookups, of_file = self.pids[pid]
+            self.pids.put(pid, (until_s, lookups - 1, of_file))
         return is_expected
 
     def keep_hold(self, ino: int) -> None:

@@ -166,9 +166,9 @@ class Junctions:
     def is_cut_off(self) -> bool:
         return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self.volumes.clients())
 
-    def expect_repeated_lookups(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int, *, of_file: bool = False) -> None:
         for client in self.volumes.clients():
-            client.operations.expect_repeated_lookups(pid)
+            client.operations.expect_repeated_lookups(pid, of_file=of_file)
 
     def forget(self, inodes: Sequence[int]) -> None:
         if not self.is_routing:

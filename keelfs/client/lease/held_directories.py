@@ -90,6 +90,7 @@ class HeldDirectories:
         self._idle_check = Alarm(self._return_idle)
         self._stream: object | None = object()  # identifies the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
+        self._remote_since_s = 0.0  # since when there have been such changes without a break
         self._renewals: set[_Answer] = set()  # unanswered renewals of quota reservations
         # For each request for a lease or for entries that is in flight: the inodes whose records in the answer may be stale. A
         # change in `_remote` adds its inodes here when it finishes.
@@ -213,6 +214,8 @@ class HeldDirectories:
 
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
         """Track a change that the service decides. Its answer may grant a lease, or make a lease outdated."""
+        if not self._remote:
+            self._remote_since_s = answer.get_loop().time()
         self._remote[answer] = named
         answer.add_done_callback(partial(self._on_remote_answer, kind, answer.get_loop().time(), self._unwatched.tick))
 
@@ -276,10 +279,11 @@ class HeldDirectories:
     def notified(self, notification: pb.Notification) -> None:
         """Track contention, and handle recalls. Call this after delivering the answers of the same frame."""
         changed = notification.inval_entry.parent or notification.inval_inode.ino or notification.watch_ended.ino
-        if changed:
+        if changed := changed or notification.busy_directory.ino:
             if notification.HasField("inval_entry") or self.demand.has_changed(changed):
                 self.demand.changed_elsewhere(changed)
-            self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote))
+            changed_s = asyncio.get_running_loop().time() - notification.busy_directory.ago_s
+            self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote) and self._remote_since_s <= changed_s)
         elif notification.HasField("recall"):
             # Let the answers' callbacks run first. The same frame may grant the lease, and a recall that ran before the
             # lease was loaded would be ignored.

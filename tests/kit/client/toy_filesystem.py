@@ -145,7 +145,7 @@ class ToyFilesystem:
         ino = self.node(parent).entries.get(name)
         return None if ino is None else self.attr(self.nodes[ino])
 
-    def expect_repeated_lookups(self, pid: int) -> None:
+    def expect_repeated_lookups(self, pid: int, *, of_file: bool = False) -> None:
         self.calls.append(("expect_repeated_lookups", pid))
 
     def forget(self, inodes: Sequence[int]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import random
 import sys
@@ -158,6 +159,7 @@ class Cluster:
         self.is_working = True  # the workloads stop when this becomes False
         self.last_writer: Mount | None = None  # this mount probably has unsent changes
         self.settled_s = 0.0  # the time by which all live mounts are connected and all dead ones have expired
+        self.healed_s = -math.inf  # when the last fault ended
         self.counts = Counter[str]()  # for the report
         self.nodes = [Node(self.network, home, f"n{number}") for number in range(1, nodes + 1)]
         first, *others = self.nodes

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from jepsen import defects
 from jepsen.defects import patch
 from keelfs.api import client
+from keelfs.client.cache import attr_cache
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.xattr_cache import XattrCache
 from keelfs.client.lease.journal import Journal
@@ -129,8 +130,13 @@ def keeps_unwatched_attributes() -> None:
     patch(AttrCache, drop_children=lambda *_: set())
 
 
+def keeps_busy_times() -> None:
+    """The times of a busy directory do not expire."""
+    patch(attr_cache, BUSY_TIMES_S=1000.0)
+
+
 _OWN = (
-    *(shows_changes_early, keeps_unwatched_attributes),
+    *(shows_changes_early, keeps_unwatched_attributes, keeps_busy_times),
     *(keeps_permissions, misses_new_acls, inherits_only_modes),
     *(ignores_limits, charges_half, recalls_no_reservations, keeps_dead_reservations),
     *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, forgets_claims, leaks_acls, diverges),

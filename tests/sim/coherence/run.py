@@ -20,6 +20,7 @@ from keelfs.client.lease import bulk_work
 from keelfs.client.session import placement
 from tests.sim.coherence import faults
 from tests.sim.coherence.acls import Acls
+from tests.sim.coherence.busy_times import BusyTimes
 from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, make_process_deterministic
 from tests.sim.coherence.defects import DEFECTS
 from tests.sim.coherence.durability import Durability
@@ -85,7 +86,7 @@ def _run(world: World, home: Path, plan: Plan) -> str:
     nodes = rng.choice((3, 3, 3, 5))
     cluster = Cluster(world, home, nodes, mounts=plan.mounts or nodes + rng.randint(0, 3))
     programs, durability, quotas = Programs(cluster), Durability(cluster), Quotas(cluster)
-    workloads = (programs, durability, quotas, Acls(cluster), Job(cluster), LockNames(cluster))
+    workloads = (programs, durability, quotas, Acls(cluster), Job(cluster), LockNames(cluster), BusyTimes(cluster))
     tasks = [cluster.programs.create_task(workload.work()) for workload in workloads]
     for task in tasks:
         task.add_done_callback(asyncio.Task.result)  # a violation ends the run at once
@@ -123,7 +124,7 @@ def _inject_faults(cluster: Cluster, plan: Plan, rng: Random) -> None:
 
 def _inject_and_heal(cluster: Cluster, chosen_faults: list, rng: Random) -> None:
     world = cluster.world
-    cluster.settled_s = math.inf
+    cluster.settled_s = cluster.healed_s = math.inf
     for fault in chosen_faults:
         leaders = [node for node in cluster.nodes if node.leads and rng.random() < 0.5]
         world.trace(f"fault: {fault.__name__} {fault(cluster, rng.choice(leaders or cluster.nodes), rng)}")
@@ -133,3 +134,4 @@ def _inject_and_heal(cluster: Cluster, chosen_faults: list, rng: Random) -> None
     world.run_until(world.now + rng.uniform(0.1, 7) + (SESSION_TTL_S + 2 if is_outage else 0))
     world.trace("fault: all mended")
     faults.heal(cluster)
+    cluster.healed_s = world.now

@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.machinery import FileFinder, SourceFileLoader
 from pathlib import Path
 
 import pytest
@@ -106,6 +107,29 @@ def test_a_change_on_one_mount_invalidates_the_caches_of_another(pair: Pair, cha
     after = observe(pair.a / "f")
     assert after != before
     wait_briefly_for(lambda: observe(pair.b / "f") == after, change)
+
+
+def test_the_times_of_a_busy_directory_never_lead_or_go_back_and_leave_the_kernel(pair: Pair) -> None:
+    shown_ns = 0
+    for number in range(60):
+        writer = pair.a if number % 3 else pair.b
+        (writer / str(number)).symlink_to("nowhere")
+        stored_ns = (writer / str(number)).lstat().st_mtime_ns
+        assert writer.stat().st_mtime_ns == stored_ns
+        before_ns, shown_ns = shown_ns, pair.b.stat().st_mtime_ns
+        assert before_ns <= shown_ns <= stored_ns
+    wait_briefly_for(lambda: pair.b.stat().st_mtime_ns == stored_ns, "the last mtime")
+
+
+def test_python_imports_each_new_module_of_a_busy_directory(pair: Pair) -> None:
+    """The importer keeps a directory's listing until its mtime changes."""
+    finder = FileFinder(str(pair.b), (SourceFileLoader, [".py"]))
+    for number in range(30):
+        (pair.b / f"own{number}").touch()
+        for module in (f"first{number}", f"second{number}"):
+            assert finder.find_spec(module) is None
+            (pair.a / f"{module}.py").touch()
+            assert finder.find_spec(module) is not None
 
 
 def test_a_repeated_listing_is_served_from_the_cache(cluster: Cluster, pair: Pair) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bench.job.real_rank import RealCalls
-from bench.job.running import SIMULATED, Sample
+from bench.job.running import JUICEFS, KEELFS, SIMULATED, Sample
 from bench.job.tables import Result, tables
 from bench.job.workload import PHASES, Job, Outcome, Rank
 from tests.kit.stores import emulators
@@ -47,6 +47,12 @@ def test_the_job_benchmark_reports_measurements_only_for_finished_phases() -> No
     assert "| save | 2 | 7.00 s | 1.00 s, create | 10.0 + 5.0 ms | 2.0 | 3.0 | 1 |" in text
     assert "| commit | 2 | **over 7 s**; unfinished ranks: 1 |  |" in text
     assert "| load | 2 | not run |" in text
+
+
+def test_the_job_benchmark_relates_its_figures_to_the_peer_and_to_the_smallest_job() -> None:
+    runs = [(KEELFS, JOB, 4), (JUICEFS, JOB, 3), (SIMULATED, JOB, 1), (SIMULATED, JOB._replace(mounts=4, ranks=4), 3)]
+    results = [Result(system, job, "save", [Sample(s, 0, (1, ""), s, s, 1, Counter())]) for system, job, s in runs]
+    assert [row.split()[-2] for row in tables(results).splitlines() if row.startswith("| save")] == ["0.75", "1.00", "1.50"]
 
 
 @pytest.mark.full

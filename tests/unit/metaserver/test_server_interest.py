@@ -27,6 +27,7 @@ from tests.kit.servers.bare_stream import bare_stream
 from tests.unit.metaserver.instant_log import Bench
 
 NAMES = (b"a", b"b", b"c")
+UNWATCHED = ("mtime_ns", "ctime_ns", "version", "next_cookie")  # of a busy directory
 READS = st.tuples(
     st.sampled_from(["getattr", "lookup", "readdir", "pages", "rejoin"]),
     st.integers(0, 2),
@@ -52,7 +53,9 @@ class Reader:
         self.stream = bare_stream(volume=world.bench.volume.id, session=number)
         self.attrs = {}  # ino -> Inode
         self.entries = {}  # (parent, name) -> ino or None
+        self.known = {}  # `attrs` before the latest answer
         self.pages = {}  # ino -> data_version
+        self.busy = set()  # the directories whose cached times are not watched
         self.parents = {}  # by inode, as last seen
         world.interest.join(self.stream)
 
@@ -114,8 +117,13 @@ class Reader:
 
     def apply_invalidations(self):
         self.parents.update({ino: inode.parent for ino, inode in self.attrs.items()})
+        # An answer makes the times exact again, unless a BusyDirectory comes with it.
+        self.busy = {ino for ino in self.busy if self.attrs.get(ino) is self.known.get(ino)}
+        self.known = dict(self.attrs)
         for note in self.stream.frame.notifications:
-            if note.HasField("watch_ended"):
+            if note.HasField("busy_directory"):
+                self.busy.add(note.busy_directory.ino)
+            elif note.HasField("watch_ended"):
                 self.forget(note.watch_ended.ino, note.watch_ended.entries)
             elif note.HasField("inval_inode"):
                 self.attrs.pop(note.inval_inode.ino, None)
@@ -139,9 +147,12 @@ class Reader:
             dentry = entries.find(store, parent, name)
             assert (dentry and dentry.ino) == ino, f"stream {self.session} has a stale entry {parent}/{name!r}"
         for ino, inode in self.attrs.items():
-            assert not exists(store, ino) or reads.getattr(store, ino) == inode, (
-                f"stream {self.session} has stale attributes of {ino}"
-            )
+            if not exists(store, ino):
+                continue
+            current = reads.getattr(store, ino)
+            if ino in self.busy:
+                current = current._replace(**{field: getattr(inode, field) for field in UNWATCHED})
+            assert current == inode, f"stream {self.session} has stale attributes of {ino}"
         for ino, version in self.pages.items():
             if exists(store, ino) and (current := reads.getattr(store, ino)).nlink:
                 assert current.data_version == version, f"stream {self.session} has stale pages of {ino}"
@@ -215,7 +226,7 @@ async def run(steps, watches_max, trash_days=0):
     world = World(bench, watches_max)
     readers = [Reader(world, await bench.open_session()) for _ in range(3)]
     for step in [*START, *steps]:
-        bench.now_s += 1
+        bench.now_s += 0.25
         if len(step) == 4:
             kind, reader_index, at, name = step
             method = {"pages": "pages_of"}.get(kind, kind)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from keelfs.client.files import repeated_lookups
-from tests.kit.client.kernel_calls import close, lookup, make
+from tests.kit.client.kernel_calls import at_once, close, lookup, make
 from tests.kit.client.local_meta import LocalMeta
 from tests.kit.client.local_mount import USER, mount
 from tests.kit.waiting import until
@@ -49,3 +49,17 @@ async def test_a_repeated_lookup_keeps_its_inode_open_during_a_slow_permission_c
     await answering
     assert repeated.has_found(ino, USER.pid)
     assert meta.holds[ino] == 1
+
+
+async def test_after_a_file_was_replaced_the_directories_of_a_path_are_still_cached() -> None:
+    fs = mount(meta := LocalMeta())
+    directory = (await fs.names.mkdir(fs.root, b"d", 0o755, 0, USER)).ino
+    ino = await make(fs, directory, b"f")
+    fs.expect_repeated_lookups(USER.pid, of_file=True)
+    at_once(fs.names.lookup(fs.root, b"d", USER))
+    await lookup(fs, directory, b"f")
+    assert meta.holds[ino] == 1
+    for of_file in (False, True):  # another thread with this ID may still wait for a directory
+        fs.expect_repeated_lookups(USER.pid, of_file=of_file)
+    await lookup(fs, fs.root, b"d")
+    assert meta.holds[directory] == 1

@@ -139,3 +139,17 @@ async def test_after_one_overlapping_change_every_notification_counts_as_content
         monkeypatch.setattr(rotation, "QUIET_S", DEADLINE_S if number else 0)  # the first notification expires at once
         mount_rotation.changed_elsewhere(ino, overlaps=has_overlapped and not number)
     assert bool(mount_rotation.directory) == has_overlapped
+
+
+@pytest.mark.parametrize(("ago_s", "overlaps"), [(0.0, True), (DEADLINE_S, False)])
+async def test_a_change_in_a_busy_directory_overlaps_only_with_changes_that_were_in_flight(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, ago_s: float, overlaps: bool
+) -> None:
+    """BusyDirectory comes with the mount's own answers, also if two mounts only take turns."""
+    held, noted = both.one.meta.router.held, []
+    held.follow(answer := asyncio.get_running_loop().create_future(), "create", [])
+    with monkeypatch.context() as patch:
+        patch.setattr(held.rotation, "changed_elsewhere", lambda ino, overlaps: noted.append(overlaps))
+        held.notified(pb.Notification(busy_directory=pb.BusyDirectory(ino=5, ago_s=ago_s)))
+    answer.cancel()
+    assert noted == [overlaps]
