@@ -47,6 +47,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from keelfs.base import eager, extras
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.processes import THREAD
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
@@ -171,6 +172,7 @@ class Adapter(pyfuse3.Operations):
         self.requests[name] += 1
         if isinstance(caller := arguments[-1], Caller):
             USER.set(caller.uid)
+            THREAD.set(caller.pid)
         meter = self._meter
         began_s = monotonic()
         meter_key, value, code = None, None, 0

@@ -3465,6 +3465,7 @@ class CreateFile(_message.Message):
     CHMOD_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
+    PREALLOCATED_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     """The directory."""
     name: _builtins.bytes
@@ -3491,6 +3492,10 @@ class CreateFile(_message.Message):
     """As in CommitSlices."""
     kill_priv: _builtins.bool
     """As in CommitSlices."""
+    preallocated: _builtins.int
+    """How many bytes to allocate from the start of the file, as Fallocate does with FALLOC_FL_KEEP_SIZE. At most 64 MiB. It is
+    ignored until the cluster has format 10.
+    """
     @_builtins.property
     def cred(self) -> Global___Cred:
         """The caller."""
@@ -3517,10 +3522,11 @@ class CreateFile(_message.Message):
         chmod: _builtins.int | None = ...,
         spills: _builtins.bool = ...,
         kill_priv: _builtins.bool = ...,
+        preallocated: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "chmod", b"chmod", "cred", b"cred", "data", b"data", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "atime_ns", b"atime_ns", "chmod", b"chmod", "cred", b"cred", "ctime_ns", b"ctime_ns", "data", b"data", "gid", b"gid", "ino", b"ino", "kill_priv", b"kill_priv", "mode", b"mode", "mtime_ns", b"mtime_ns", "name", b"name", "parent", b"parent", "spills", b"spills", "uid", b"uid", "umask", b"umask"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "atime_ns", b"atime_ns", "chmod", b"chmod", "cred", b"cred", "ctime_ns", b"ctime_ns", "data", b"data", "gid", b"gid", "ino", b"ino", "kill_priv", b"kill_priv", "mode", b"mode", "mtime_ns", b"mtime_ns", "name", b"name", "parent", b"parent", "preallocated", b"preallocated", "spills", b"spills", "uid", b"uid", "umask", b"umask"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__chmod: _TypeAlias = _typing.Literal["chmod"]  # noqa: Y015
     _WhichOneofArgType__chmod: _TypeAlias = _typing.Literal["_chmod", b"_chmod"]  # noqa: Y015

@@ -180,7 +180,7 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
 
 def _finished_files(w: Inputs, parent: int, count: int, owners: int) -> list[Fields]:
     numbers = enumerate(zip(w.numbers(ops.INODE_IDS, count), w.numbers(ops.SLICE_IDS, count), strict=True))
-    common = {"parent": parent, "chmod": 0o640, "cred": CRED if count == 1 else {}}
+    common = {"parent": parent, "chmod": 0o640, "preallocated": 1 << 20, "cred": CRED if count == 1 else {}}
     return [
         {
             **common,

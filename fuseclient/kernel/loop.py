@@ -32,6 +32,7 @@ from keelfs.base import eager
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
+from keelfs.base.processes import THREAD
 from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.fair_shares import USER
@@ -303,6 +304,8 @@ class KernelDriver:
         # The data path divides its resources among users by USER, which tasks inherit. Comparing is cheaper than setting it.
         if USER.get() != caller.uid:
             USER.set(caller.uid)
+        if THREAD.get() != pid:
+            THREAD.set(pid)
         try:
             # Check the lease first. If it ran out while this process was paused, the caches would give stale answers.
             if (renewal := self._check_lease()) is None:

@@ -292,7 +292,7 @@ class CreateFile(Op):
     """Create a file together with its contents and attributes, without opening it.
 
     `data` is the whole contents. `uid`, `gid` and `chmod` override the new file's owner, group and mode unless they are None.
-    `spills` and `kill_priv` are as in CommitSlices.
+    `spills` and `kill_priv` are as in CommitSlices. The first `preallocated` bytes are allocated, also beyond the file's end.
     """
 
     parent: Ino
@@ -310,6 +310,7 @@ class CreateFile(Op):
     chmod: int | None = None
     spills: bool = False
     kill_priv: bool = False
+    preallocated: int = 0
 
 
 #: The maximum number of steps in a Run.

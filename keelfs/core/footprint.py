@@ -223,7 +223,7 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
             # A new directory inherits the default ACL as both its access and default ACL.
             cost += 2 * parent.attribute_bytes
     if kind in CREATING:
-        return cost + (message.data.len if kind == "create_file" else 0)
+        return cost + (message.data.len + message.preallocated if kind == "create_file" else 0)
     if kind == "rename" and message.parent != message.parent2:
         cost += sum(map(bytes_of, find_all(txn, [entry.ino for entry in entries(txn, kind, message)])))
     targets = find_all(txn, inodes(kind, message))

@@ -320,7 +320,8 @@ def _create_file(m: meta_pb2.CreateFile) -> ops.Op:
     uid = m.uid if has("uid") else None
     gid = m.gid if has("gid") else None
     chmod = m.chmod if has("chmod") else None
-    return ops.CreateFile(*file, _slice(m.data) if has("data") else None, uid, gid, chmod, m.spills, m.kill_priv)
+    data = _slice(m.data) if has("data") else None
+    return ops.CreateFile(*file, data, uid, gid, chmod, m.spills, m.kill_priv, m.preallocated)
 
 
 def _run(m: meta_pb2.Run) -> ops.Op:

@@ -24,6 +24,7 @@ from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, RENAME_WHITEOUT,
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.operations import OPERATIONS, types_that
+from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
@@ -396,7 +397,7 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
 
 
 def _single_changes(part: _Part) -> Iterator[_Part]:
-    """Split a `create_file` into `create`, `commit_slices` and `setattr`. Other parts are yielded unchanged.
+    """Split a `create_file` into `create`, `fallocate`, `commit_slices` and `setattr`. Other parts are yielded unchanged.
 
     The `setattr` is included only if the operation shows that a program has set an attribute.
     """
@@ -408,6 +409,8 @@ def _single_changes(part: _Part) -> Iterator[_Part]:
         parent=file.parent, name=file.name, mode=file.mode, umask=file.umask, exclusive=True, cred=file.cred
     )
     yield _Part("create", create, ino, step=part.step)
+    if file.preallocated:
+        yield _Part("fallocate", meta_pb2.Fallocate(ino=ino, mode=KEEP_SIZE, length=file.preallocated), ino, step=part.step)
     if file.HasField("data"):
         yield _Part(
             "commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino, step=part.step

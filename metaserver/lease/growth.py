@@ -44,8 +44,8 @@ STEP_BYTES: Final = 1 << 40
 
 _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
     "commit_slices": lambda m: sum([piece.len for piece in m.slices]),
-    "create_file": lambda m: m.data.len,
-    "run": lambda m: sum([step.create_file.data.len for step in m.steps]),
+    "create_file": lambda m: m.data.len + m.preallocated,
+    "run": lambda m: sum([step.create_file.data.len + step.create_file.preallocated for step in m.steps]),
     "compact_chunk": lambda m: sum(m.len) if m.fills else 0,
     "setxattr": lambda m: len(m.value),
     "fallocate": lambda m: 0 if m.mode & ~(KEEP_SIZE | ZERO_RANGE) or m.length > FILE_SIZE_MAX else m.length,

@@ -60,6 +60,8 @@ from keelfs.protos import meta_pb2 as pb
 
 #: How often O_TRUNC tries to get between the appends of a busy writer.
 _BARRIERS_MAX: Final = 20
+#: Up to this size, copying a file's bytes takes less time than a request that shares them.
+_COPIED_BYTES_MAX: Final = 256 << 10
 
 
 class FileIo:
@@ -666,16 +668,17 @@ class FileIo:
         """Copy a range by sharing its slices with the target file, and return the number of bytes copied.
 
         The dirty data of both files is stored first, so that the slices exist. A leaseholder never shares slices locally,
-        because its journal may arrive after another mount has changed the source file. Between small leased files, the mount
-        copies the bytes instead, so that it need not wait for the service.
+        because its journal may arrive after another mount has changed the source file. Into a small leased file, the mount
+        copies the bytes instead if they are cheap to read, so that it need not wait for the service, and keeps the lease.
         """
         source, target = await self._table.current(ino, fh), await self._table.current(ino2, fh2)
         target.note_opened(fh2)
         if source is not target:
             await source.flush()
         kill_priv = not keeps_set_id(caller)
-        count = min(length, source.data.size - offset) if source is not target and self._meta.is_leased(ino) else 0
-        if 0 < count <= self._meta.write_back_bytes(ino2) - offset2:
+        count = min(length, source.data.size - offset) if source is not target else 0
+        fits = 0 < count <= self._meta.write_back_bytes(ino2) - offset2
+        if fits and (self._meta.is_leased(ino) or await _is_read_with_others(source)):
             data = memoryview(b"".join(await result_of(source.data.read(offset, count))))
             count = await result_of(self.write(ino2, fh2, offset2, data, kill_priv, 0))
             target.end_call()
@@ -733,6 +736,15 @@ class FileIo:
             kernel.invalidate_inode(ino, data=True)
             await result_of(kernel.cleared([ino]))
         return await result_of(file.data.seek(offset, whence))
+
+
+async def _is_read_with_others(file: OpenFile) -> bool:
+    """Return whether a file is small, and needs no download of its own, because it is inline or in a pack."""
+    if file.size > _COPIED_BYTES_MAX:
+        return False
+    await file.data.locate(0, 1)
+    extents = () if file.data.first_map is None else file.data.first_map.extents
+    return len(extents) == 1 and (extents[0].inline or extents[0].size > 2 * file.size)
 
 
 async def _finds_hole(file: OpenFile, offset: int, whence: int) -> bool:

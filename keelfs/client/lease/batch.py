@@ -1,8 +1,9 @@
 """Joins consecutive changes of the journal into one Run, which the service applies whole or not at all.
 
-A batch accepts creates, and the changes that can be steps of a run. It merges the first commit and the setattrs of a new file
-into the step that creates the file. A batch never skips a change of the journal, so a crash preserves the order of changes,
-however several threads interleave them. The journal also keeps the individual changes, in case it must replay them.
+A batch accepts creates, and the changes that can be steps of a run. It merges the preallocation, the first commit and the
+setattrs of a new file into the step that creates the file. A batch never skips a change of the journal, so a crash preserves
+the order of changes, however several threads interleave them. The journal also keeps the individual changes, in case it must
+replay them.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from typing import Final
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
 from keelfs.core.entry import RUN_WORK_MAX, STEPS_MAX
+from keelfs.core.model import SPILL_MAX
+from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.protocol.wire import is_step
 from keelfs.protos import meta_pb2 as pb
 
@@ -45,6 +48,7 @@ class _File:
     create: pb.Request
     attr: bytes
     commit: pb.CommitSlices | None = None
+    preallocated: int = 0
     valid: int = 0
     is_final: bool = False
 
@@ -87,6 +91,8 @@ class Batch:
             fits = self._merge_commit(request.commit_slices, attr)
         elif kind == "setattr":
             fits = self._merge_setattr(request.setattr, attr)
+        elif kind == "fallocate":
+            fits = self._merge_fallocate(request.fallocate, attr)
         else:
             fits = not self.is_full and begins_batch(request, kind) and self._add_step(request, kind, attr, acl_bytes)
         if fits:
@@ -141,12 +147,22 @@ class Batch:
         self.is_full |= inline_bytes >= _INLINE_FULL
         return True
 
+    def _merge_fallocate(self, change: pb.Fallocate, attr: bytes) -> bool:
+        file = self.files.get(change.ino)
+        if file is None or file.is_final or change.mode != KEEP_SIZE or change.offset or change.length > SPILL_MAX:
+            return False
+        file.preallocated, file.attr = max(file.preallocated, change.length), attr
+        return True
+
     def _merge_setattr(self, change: pb.SetAttr, attr: bytes) -> bool:
         file = self.files.get(change.ino)
         # The step carries only the creator's credentials, so another caller's setattr would be checked as the wrong user.
         if file is None or file.is_final or change.cred != file.create.create.cred:
             return False
-        if change.valid & FATTR_SIZE or change.mode & _SET_ID or change.atime_s or change.mtime_s:
+        # A truncation fits only if there is nothing to cut, as when a program opens the file from mkstemp(3) again.
+        if change.valid & FATTR_SIZE and (change.size or file.commit is not None or file.preallocated):
+            return False
+        if change.mode & _SET_ID or change.atime_s or change.mtime_s:
             return False
         file.valid, file.attr = file.valid | change.valid, attr
         return True
@@ -182,6 +198,8 @@ def _fill_create_step(step: pb.CreateFile, file: _File) -> int:
         step.gid = attr.fields.gid
     if file.valid & FATTR_MODE:
         step.chmod = attr.fields.mode & 0o7777
+    if file.preallocated > attr.fields.size:  # otherwise the data has replaced all of it
+        step.preallocated = file.preallocated
     if file.commit is None:
         return 0
     piece = file.commit.slices[0]

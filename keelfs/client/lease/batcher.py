@@ -6,8 +6,12 @@ sent in a later request than its create, so its `close` must wait for the servic
 upload. Three rules keep splits rare:
 
 - When the batch is full, creates wait until it is sealed.
-- Any other change of names that does not fit, such as a link, first waits for other threads to close their files.
+- Other changes that do not fit, such as a link or the chmod of an older file, first wait for other threads to close their
+  files.
 - The commit of a split file seals the next batch. If that splits further files, creates wait until the commit is answered.
+
+tar and git replace a file by removing it and creating it again. The new file counts as split if the removal is not in its
+batch, because a crash between the two would leave neither file.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.client.lease.batch import Batch, begins_batch
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.session.sender import WRITE_BACK_S
@@ -28,6 +33,8 @@ GROW_S: Final = 0.2
 #: After this many inline files in a row, new files count as a *burst*. Any other commit ends the burst, and so does sealing a
 #: batch early.
 BURST_FILES: Final = 64
+#: A create replaces a file if it has the name of one of this many latest unlinks, which may be those of several threads.
+_UNLINKS_MAX: Final = 8
 
 
 class Batcher:
@@ -53,12 +60,22 @@ class Batcher:
         self._sealed: asyncio.Future[None] | None = None  # exists while creates have to wait
         self._all_closed: asyncio.Future[None] | None = None  # exists while other changes of names wait
         self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
-        # For each new file that is still open: the version of its last commit outside its batch, or 0.
+        # For each new file that is still open: the version that its `close` must wait for because it is split, or 0.
         self._late_commits: dict[int, int] = {}
         self._splitting_commit = 0  # the version of the last commit that has sealed a batch while other files were open
         self._inline_in_a_row = 0
+        # The names of the latest unlinks, each with the first version of its batch, or 0 if it has none.
+        self._unlinks: BoundedMap[tuple[int, bytes], int] = BoundedMap(_UNLINKS_MAX)
 
     # --- before a change ---
+
+    def note_unlink(self, parent: int, name: bytes) -> None:
+        """Record that a program asks to remove a name, with or without a lease."""
+        self._unlinks.put((parent, name), 0)
+
+    def creates(self, ino: int) -> bool:
+        """Return whether the current batch creates this file."""
+        return self.batch is not None and ino in self.batch.files
 
     def before_create(self) -> asyncio.Future[None] | None:
         """Return a future that a create must wait for, or None if it may proceed.
@@ -71,7 +88,7 @@ class Batcher:
         return asyncio.shield(self._stop_creates(self.batch))
 
     def before_name_change(self, named: list[int], *, is_step: bool = False) -> Awaitable[None] | None:
-        """Return an awaitable that a change of names other than a create must wait for, or None if it may proceed.
+        """Return an awaitable that a change of names or attributes must wait for, or None. Creates use `before_create`.
 
         `named` has the inodes that the change involves. The wait lets other threads close their new files. But the caller's own
         thread may be the one that has these files open, so the wait lasts at most WRITE_BACK_S. After such a timeout, no change
@@ -137,7 +154,11 @@ class Batcher:
                 self.batch = batch
                 self._restart_timer(batch)
         if kind == "create":
-            self._late_commits[request.create.ino] = 0
+            create = request.create
+            unlinked_in = self._unlinks.pop((create.parent, create.name), batch.first)
+            self._late_commits[create.ino] = 0 if unlinked_in == batch.first else version
+        elif kind == "unlink":
+            self._unlinks.put((request.unlink.parent, request.unlink.name), batch.first)
         return self.batch
 
     def seal_if_grown(self) -> None:

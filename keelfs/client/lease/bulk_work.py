@@ -3,18 +3,24 @@
 Only bulk work may be written back, because a crash loses what is not written back yet. A job's few files must not be mistaken
 for it, even while another program unpacks an archive in the next directory.
 
-A directory's *tree* consists of the directory and the subdirectories that this mount has made below it. Each of its
-subdirectories begins a *branch*.
+The files may come from any programs, as in a shell loop. A directory's *tree* then consists of the directory and the
+subdirectories that this mount has made below it. Each of its subdirectories begins a *branch*.
+
+If they come from one process, as with rsync, the tree includes the directories that existed before. Jobs may be using those, so
+the work of other processes there is not bulk work.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.base.processes import THREAD, ProcessCache
+from keelfs.core.footprint import LEASED_DEPTH_MAX
 
 BULK_FILES: Final = 128
 #: One branch counts for at most this many of them. Otherwise bulk work would spread to all directories above it.
@@ -28,6 +34,7 @@ RESUMES_S: Final = 1.0
 _LEVELS_MAX: Final = 16
 _TREES_MAX: Final = 20_000
 _NEW_FILES_MAX: Final = 1024
+_PROCESSES_MAX: Final = 1024
 
 
 @dataclass(slots=True, eq=False)
@@ -66,19 +73,68 @@ class _Tree:
             self.bulk_s = now_s
 
 
-class BulkWork:
-    """Follows the creates of one mount. `clock` returns monotonic seconds."""
+@dataclass(slots=True, eq=False)
+class _Process:
+    """The current series of creates by one process.
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    `top` is the directory below which it does bulk work, or 0. `others` has the directory of each create in a row that was not
+    bulk work. The tree counts for all but BRANCH_FILES of the files that it takes to widen it, or to resume it after a pause.
+    """
+
+    top: int = 0
+    is_paused: bool = False
+    inside: int = 0  # the last directory that was found below `top`
+    bulk_s: float = -math.inf  # when it was last active below `top`
+    others: list[int] = field(default_factory=list)
+    others_s: float = -math.inf  # when it was last active in one of `others`
+
+    def note_request(self, now_s: float) -> None:
+        if now_s > self.others_s + PAUSE_S:
+            self.others.clear()
+        self.is_paused |= now_s > max(self.bulk_s, self.others_s) + PAUSE_S
+        if self.is_paused and not self.others and now_s > self.bulk_s + RESUMES_S:
+            self.top = 0
+
+    def note_active(self, now_s: float, *, is_bulk: bool) -> None:
+        if is_bulk:
+            self.bulk_s = now_s
+        else:
+            self.others_s = now_s
+
+
+class BulkWork:
+    """Follows the creates of one mount.
+
+    `clock` returns monotonic seconds, and `parent_of` the parent of a directory, or 0. The *caller* is the process of THREAD.
+    """
+
+    def __init__(self, clock: Callable[[], float], parent_of: Callable[[int], int]) -> None:
         self._clock = clock
+        self._parent_of = parent_of
         self._trees: Recent[int, _Tree] = Recent(_TREES_MAX)
-        self._new_files: Recent[int, tuple[_Tree, float]] = Recent(_NEW_FILES_MAX)  # with the time of their creation
         self._last_directory = 0  # of the last create
+        self._threads = ProcessCache()
+        self._processes: Recent[int, _Process] = Recent(_PROCESSES_MAX)
+        # With the time of their creation, their process, and whether they were part of its bulk work.
+        self._new_files: Recent[int, tuple[_Tree, float, _Process | None, bool]] = Recent(_NEW_FILES_MAX)
+
+    def process(self) -> int:
+        """Return the caller's ID, or 0 if the mount cannot see it."""
+        return self._threads.of(THREAD.get(), self._clock()).pid
 
     def covers(self, directory: int) -> bool:
-        """Return whether bulk work is going on in a directory. Call `note_request` first."""
+        """Return whether the caller's changes in a directory are bulk work. Call `note_request` first."""
+        return self.covers_all_programs(directory) or self.covers_process(directory)
+
+    def covers_all_programs(self, directory: int) -> bool:
+        """Return whether the changes in a directory are bulk work, whoever makes them."""
         tree = self._trees.get(directory)
         return (tree.creates if tree is not None else 0) >= BULK_FILES or self.has_made(directory)
+
+    def covers_process(self, directory: int) -> bool:
+        """Return whether a directory is in the tree in which the caller does bulk work."""
+        process = self._processes.get(self.process())
+        return process is not None and self._is_inside(process, directory)
 
     def has_made(self, directory: int) -> bool:
         """Return whether a directory was made by bulk work that is still going on."""
@@ -103,16 +159,18 @@ class BulkWork:
             tree.active_s = min(tree.active_s + now_s - recalled_s, now_s)
 
     def note_request(self, directory: int) -> None:
-        """Record that a program asks for a change of names in a directory, perhaps after a pause."""
+        """Record that the caller asks for a change of names in a directory, perhaps after a pause."""
+        now_s = self._clock()
+        if (process := self._processes.get(self.process())) is not None:
+            process.note_request(now_s)
         if (innermost := self._trees.get(directory)) is None:
             return
-        now_s = self._clock()
         for tree in (innermost, *innermost.above):
             if now_s > tree.active_s + PAUSE_S:
                 tree.start_over(now_s)
 
     def note_created(self, directory: int, ino: int, *, is_directory: bool) -> None:
-        """Record that a program has been told of its new file."""
+        """Record that the caller has been told of its new file."""
         now_s, branch = self._clock(), 0
         if (innermost := self._trees.get(directory)) is None:
             self._trees.put(directory, innermost := _Tree(directory, began_s=now_s))
@@ -120,16 +178,63 @@ class BulkWork:
         for tree in trees:
             tree.count(branch, now_s)
             branch = tree.ino
+        process, is_bulk = self._count_for_caller(directory, now_s)
         if is_directory:
             self._trees.put(ino, _Tree(ino, trees[:_LEVELS_MAX], made_s=now_s, began_s=now_s))
         else:
-            self._new_files.put(ino, (innermost, now_s))
+            self._new_files.put(ino, (innermost, now_s, process, is_bulk))
 
     def note_changed(self, ino: int) -> None:
         """Record that a change of a file's data or attributes has been answered."""
         if (new_file := self._new_files.peek(ino)) is None:
             return
-        (innermost, created_s), now_s = new_file, self._clock()
+        (innermost, created_s, process, is_bulk), now_s = new_file, self._clock()
         if now_s < created_s + WRITING_S:
             for tree in (innermost, *innermost.above):
                 tree.active_s = now_s
+            if process is not None:
+                process.note_active(now_s, is_bulk=is_bulk)
+
+    def _count_for_caller(self, directory: int, now_s: float) -> tuple[_Process | None, bool]:
+        """Count a create for the caller. Return its series, and whether that has made the create bulk work."""
+        if not (pid := self.process()):
+            return None, False
+        if (process := self._processes.get(pid)) is None:
+            self._processes.put(pid, process := _Process())
+        if not self._is_inside(process, directory):
+            process.others.append(directory)
+            if len(process.others) >= (BRANCH_FILES if process.top else BULK_FILES):
+                process.top, process.inside, process.is_paused = self._top_of(process), 0, False
+                process.others.clear()
+        is_bulk = self._is_inside(process, directory)
+        process.note_active(now_s, is_bulk=is_bulk)
+        return process, is_bulk
+
+    def _top_of(self, process: _Process) -> int:
+        """Return the innermost directory that lacks fewer than BRANCH_FILES of a series' files, or 0 if none is known.
+
+        So a few files elsewhere, such as a checkpoint, do not widen the tree.
+        """
+        files = Counter(process.others)
+        files[process.top] += BULK_FILES - len(process.others)
+        below: Counter[int] = Counter()
+        for directory, count in files.items():
+            for ino in self._path(directory):
+                below[ino] += count
+        tops = [ino for ino, count in below.items() if count > BULK_FILES - BRANCH_FILES]
+        return max(tops, key=lambda ino: len(self._path(ino)), default=0)
+
+    def _is_inside(self, process: _Process, directory: int) -> bool:
+        if process.is_paused or not process.top:
+            return False
+        if directory != process.inside and process.top in self._path(directory):
+            process.inside = directory
+        return directory == process.inside
+
+    def _path(self, directory: int) -> list[int]:
+        """Return a directory and its known ancestors."""
+        path: list[int] = []
+        while directory and len(path) <= LEASED_DEPTH_MAX:  # outdated parents may form a cycle
+            path.append(directory)
+            directory = self._parent_of(directory)
+        return path

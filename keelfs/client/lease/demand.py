@@ -55,10 +55,10 @@ class _History:
 
 
 class Demand:
-    """Decides which directories are worth a lease. `clock` returns monotonic seconds."""
+    """Decides which directories are worth a lease. The arguments are those of BulkWork."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.bulk: Final = bulk_work.BulkWork(clock)
+    def __init__(self, clock: Callable[[], float], parent_of: Callable[[int], int] = lambda ino: 0) -> None:
+        self.bulk: Final = bulk_work.BulkWork(clock, parent_of)
         self._clock = clock
         self._histories: Recent[int, _History] = Recent(_HISTORIES_MAX)
         self._removed_s: Recent[int, float] = Recent(_HISTORIES_MAX)  # by directory: when its last removal was answered
@@ -97,6 +97,8 @@ class Demand:
         elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):
             changes = history.needed if is_removal else max(history.needed, bulk_work.BULK_FILES)
             entries_max = _ANY_SIZE if history.removals > history.needed else changes * ENTRIES_PER_CHANGE
+        elif may_ask_early and self.bulk.covers_process(ino):
+            entries_max = CHANGES_MIN * ENTRIES_PER_CHANGE  # this may be its only change here
         else:
             return 0
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)

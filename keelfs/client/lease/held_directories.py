@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from enum import Enum, auto
 from functools import partial
@@ -69,13 +70,14 @@ class HeldDirectories:
     def __init__(self, link: SessionLink) -> None:
         self.state = LocalState()
         self.journal = Journal(link, self._applied, self.return_all)
-        self.demand = Demand(time.monotonic)
+        self.demand = Demand(time.monotonic, lambda ino: max(link.events.parent_of.ask(ino), default=0))
         self.bulk = self.demand.bulk
         self.rotation = Rotation(link)
         self.tree_removal = TreeRemoval(self.state, time.monotonic)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
         self.live_gate = 0  # like `gate`, but ignores inodes that left because they were removed
+        self.removals: OrderedDict[int, int] = OrderedDict()  # the version of each unanswered removal, by inode
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self._trash_gate = 0  # the last change of the journal that may add an entry to the trash
         # The directories in `acquiring` in which the service has changed an entry since the request.
@@ -140,9 +142,7 @@ class HeldDirectories:
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             tick = self._unwatched.tick
             response = await self._link.sender.send(request, change=False)
-            self._take(
-                response.lease, self._touched[ino], tick, is_bulk=purpose is not _Purpose.AHEAD and self.bulk.covers(ino)
-            )
+            self._take(response.lease, self._touched[ino], tick, None if purpose is _Purpose.AHEAD else ino)
             if purpose is not _Purpose.OTHER_CHANGE:
                 self._request_ahead(self.tree_removal.after_lease(ino, is_awaited=purpose is _Purpose.REMOVAL))
         except FsError as error:
@@ -226,7 +226,7 @@ class HeldDirectories:
             if response.parent_attr:
                 self.rotation.count_remote_change(named[0], sent_s, may_join=kind in REMOVALS or self.bulk.covers(named[0]))
             if kind == "mkdir" and response.HasField("lease"):
-                self._take(response.lease, set(), tick, is_bulk=self.bulk.covers(named[0]))
+                self._take(response.lease, set(), tick, named[0])
             elif kind in _MOVING:
                 # Without a lease on the parent, only the answer shows which inodes were moved or removed. If they are
                 # leased, their local records are stale now.
@@ -240,11 +240,12 @@ class HeldDirectories:
         for touched in self._touched.values():
             touched.update(named)
 
-    def _take(self, lease: pb.Lease, touched: set[int], tick: int, *, is_bulk: bool) -> None:
+    def _take(self, lease: pb.Lease, touched: set[int], tick: int, earned_in: int | None) -> None:
         """Load a granted lease into the local state, or return it if it cannot be used.
 
         `touched` has the inodes that this mount may have changed at the service since it requested the lease. `tick` is the
-        value of `_unwatched.tick` at that request, which shows whether the directory's watch has ended since.
+        value of `_unwatched.tick` at that request, which shows whether the directory's watch has ended since. `earned_in` is
+        the directory with the work that has earned the lease, or None for a lease that was requested ahead.
         """
         # A lease ends with the stream on which it was granted.
         if self._stream is None:
@@ -263,9 +264,12 @@ class HeldDirectories:
             return
         settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
+        is_for_all = earned_in is not None and self.bulk.covers_all_programs(earned_in)
+        is_for_process = earned_in is not None and not is_for_all and self.bulk.covers_process(earned_in)
+        process = self.bulk.process() if is_for_process else 0
         # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
-        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)
-        if not is_bulk:
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl, process=process)
+        if not is_for_all and not is_for_process:
             self.state.for_removals.add(lease.ino)
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
@@ -349,6 +353,9 @@ class HeldDirectories:
         # Until the service has the removal, it would answer as if the inode still existed. The removal is not in the journal
         # yet, so `journal.last` would be too low.
         self.gate = self.state.version
+        while self.removals and self.journal.has_answers(next(iter(self.removals.values()))):
+            self.removals.popitem(last=False)
+        self.removals[ino] = self.gate
         # The service might not know that the file is open, and would free its data. This frame arrives ahead of the removal.
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))

@@ -27,6 +27,7 @@ from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.replay import LocalChange
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
+from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does, Leased
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
@@ -69,7 +70,7 @@ class Router:
         return self.state.version
 
     def covers(self, ino: int) -> bool:
-        return ino in self.leased and not self.state.allows_only_removals(ino)
+        return ino in self.leased and ino not in self.state.older_files and not self.state.allows_only_removals(ino)
 
     def pack_with(self, packer: Packer, buffer_bytes: int) -> None:
         """Store small files in the background. Their local copies take at most a quarter of the buffer."""
@@ -137,6 +138,9 @@ class Router:
         `held.gate`, the last change that may concern such an inode. Here that is 8. Neither read waits for 9.
         """
         if ino not in self.state.inodes:
+            # A file depends on no removal but its own. Otherwise a copy within the volume would wait after each replaced file.
+            if request.HasField("open") or request.HasField("read_slices"):
+                return max(self.held.live_gate, self.held.removals.get(ino, 0))
             return self.held.live_gate if ino in self.state.subdirectories else self.held.gate
         last_change = min(self.state.inode(ino).version, self.journal.last)
         if not request.HasField("lookup"):
@@ -224,6 +228,8 @@ class Router:
             # In a rotation, programs wait for other mounts. It ends by itself when they pause.
             if (directory := getattr(message, field)) != self.held.rotation.directory:
                 self.held.bulk.note_request(directory)
+        if kind == "unlink":
+            self.journal.batcher.note_unlink(message.parent, message.name)
         answer = self._route(request)
         if answer.done():
             self._note_answer(kind, message, answer)
@@ -251,6 +257,8 @@ class Router:
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.touched_inodes(state.store, kind, message)
         if not state.inodes.issuperset(named):
+            # No lease on the new name's directory would bring the file of a link.
+            may_acquire &= kind != "link" or message.ino in state.inodes
             waiting = self._acquire(kind, footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
@@ -313,6 +321,8 @@ class Router:
             return None
         if (state.in_trash or state.for_removals) and kind not in REMOVALS and any(map(state.allows_only_removals, named)):
             return None
+        if state.processes and kind not in REMOVALS and self._is_other_work(kind, named):
+            return None
         # Only the service knows whether a partial directory is empty.
         if subdirectories and not state.partial.unloaded.keys().isdisjoint(subdirectories):
             return None
@@ -332,6 +342,16 @@ class Router:
         # change that has already succeeded here.
         return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
 
+    def _is_other_work(self, kind: str, named: list[int]) -> bool:
+        """Return whether a change uses a lease that a process has earned, without being part of its bulk work.
+
+        The directory may be that of a job, whose files and logs must not be written back.
+        """
+        if not (directories := named[: len(footprint.FIELDS[kind].parents)]):
+            return named[0] in self.state.older_files
+        bulk, processes = self.held.bulk, self.state.processes
+        return any(ino in processes and processes[ino] != bulk.process() and not bulk.covers(ino) for ino in directories)
+
     def _is_limited(self, ino: int) -> bool:
         state = self.state
         directories = (ino,) if ino in state.directories else ancestors.parents_of(state.store, state.inode(ino))
@@ -345,7 +365,7 @@ class Router:
         barrier: Awaitable[None] | None = None
         if kind == "create":
             barrier = self.journal.batcher.before_create()
-        elif footprint.FIELDS[kind].parents:
+        elif footprint.FIELDS[kind].parents or (kind in footprint.REPLACING and not self.journal.batcher.creates(named[0])):
             barrier = self.journal.batcher.before_name_change(named, is_step=begins_batch(request, kind))
         if barrier is not None:
             return asyncio.ensure_future(self._change_after(barrier, request))
@@ -377,6 +397,8 @@ class Router:
         # A local change cannot be rolled back. So everything that may refuse it, or that needs the old state, comes first.
         parts = self._admit(request.commit_slices) if kind == "commit_slices" else None
         old_values = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
+        if kind == "fallocate" and formats.of_state(state.store) < formats.PREALLOCATION:
+            self.journal.batcher.seal()  # the service would ignore it as part of a step
         now_ns = self._link.time.now_ns()
         result = state.apply(accept(request, kind), now_ns)
 

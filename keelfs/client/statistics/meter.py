@@ -27,9 +27,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from keelfs.base.chance import CHANCE
+from keelfs.base.processes import Process, ProcessCache
 from keelfs.client.attr import Attr
 from keelfs.client.statistics.jobs import JobLoads, ProcessCounts
-from keelfs.client.statistics.processes import Process, ProcessCache
 from keelfs.objects.durations import Waits, messages
 from keelfs.protos import report_pb2
 from keelfs.protos.latency import MOUNT_OPERATIONS, Durations

@@ -30,6 +30,8 @@ SESSION_TIMERS: Final = 10
 POSITIONS: Final = 10
 #: From this format on, a leader logs the lag of stalled backups, and that of a mirror that has lost its source.
 LAG_NOTES: Final = 10
+#: From this format on, the step that creates a file can preallocate it.
+PREALLOCATION: Final = 10
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
 LEASED: Final = STABLE_COOKIES
 

@@ -7,7 +7,7 @@ at once, and charges the accounts once for all new inodes that share a *template
 ACLs. The run fails with E2BIG if the steps are too much work together, in which case the client must send fewer at a time.
 
 This module also has the rules of create_file, which needs a run's buffer. It combines an exclusive create, a commit of the
-data, a chown, a chmod and a utimens in one step.
+data, a preallocation, a chown, a chmod and a utimens in one step.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context, journal_time
-from keelfs.core.data import slice_allocations, slices
+from keelfs.core.data import ranges, slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse, merged
 from keelfs.core.declaration import Does
 from keelfs.core.entry import RUN_WORK_MAX, CreateFile, Result, Run, SetAttr, SetAttrValid
@@ -28,7 +29,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, ancestors
 from keelfs.core.inode.permission import without_suid
 from keelfs.core.inode.usage import Cost, bytes_of, charged
-from keelfs.core.model import AT, Inode
+from keelfs.core.model import AT, CHUNK_BYTES, Inode, inode_from
 from keelfs.core.naming import OPEN
 from keelfs.core.operations import function, types_that
 from keelfs.core.ops import commit_slices, setattr
@@ -63,7 +64,7 @@ class _BufferedRun(OpenRun):
 
     def charge(self, template: Template, inode: Inode) -> None:
         sizes = self._uncharged.get(template) or self._uncharged.setdefault(template, [])
-        sizes.append(bytes_of(inode) if inode.attribute_bytes or (inode.size and not template.is_dir) else 0)
+        sizes.append(bytes_of(inode) if inode.attribute_bytes or inode.allocated or (inode.size and not template.is_dir) else 0)
 
     def settle(self) -> None:
         if not self._uncharged:
@@ -158,9 +159,20 @@ def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
             run.txn, ctx, fields[AT.ino], initial.inode.volume, op.data, op.spills
         )
         run.slice_uses += uses
+    if op.preallocated and formats.of_state(run.txn) >= formats.PREALLOCATION:
+        fields[AT.allocated] += _preallocate(run, inode_from(fields), op.preallocated)
     if template is not initial and template.inode[AT.uid : AT.gid + 1] != initial.inode[AT.uid : AT.gid + 1]:
         _require_quota_before_chown(run, initial.inode, charged(fields[AT.allocated], initial.inode.attribute_bytes))
     return run.add(parent, template, op.name, fields)
+
+
+def _preallocate(run: OpenRun, inode: Inode, length: int) -> int:
+    """Allocate the first `length` bytes of a new file, and return by how much its allocation grows."""
+    if length > CHUNK_BYTES:
+        raise FsError(errno.EINVAL, f"a new file can have at most {CHUNK_BYTES} bytes preallocated; use fallocate for more")
+    changes = ranges.allocate(run.txn, inode, 0, length)
+    ranges.write(run.txn, run.ctx, inode, changes)
+    return sum(change.allocated for change in changes)
 
 
 def _final_template(run: OpenRun, parent: OpenDirectory, initial: Template, op: CreateFile) -> Template:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from tests.kit.real.file_calls import KEEP_SIZE, fallocate
+
 
 def fill(directory: Path, data: bytes) -> None:
     """Make a new directory and its contents. Nothing is removed, so nothing enters the trash."""
@@ -51,6 +53,7 @@ def _make_below(directory: Path, data: bytes) -> None:
 def _write(path: Path, data: bytes) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
     try:
+        fallocate(fd, KEEP_SIZE, 0, 5000)  # less than some files have, and more than others
         assert os.write(fd, data) == len(data)
     finally:
         os.close(fd)

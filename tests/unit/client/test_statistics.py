@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.mounting.time_profile import TimeUsage, usage_of
+from keelfs.base.processes import Process, ProcessCache, read_process
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
@@ -30,7 +31,6 @@ from keelfs.client.statistics.jobs import job_of
 from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
 from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch, OperationLog
 from keelfs.client.statistics.paths import InodePaths
-from keelfs.client.statistics.processes import Process, ProcessCache, read_process
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.kernel.loop import request_name

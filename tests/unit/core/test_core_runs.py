@@ -18,7 +18,8 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import ROOT, CreateFile, Cred, Item, NewSlice, Run
 from keelfs.core.entry import SetAttrValid as V
 from keelfs.core.inode import acl, acl_store, inode_flags
-from keelfs.core.model import Ino, Limits
+from keelfs.core.model import CHUNK_BYTES, Ino, Limits
+from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import inode_creation
@@ -111,7 +112,7 @@ class Scene:
         uid, gid, chmod = (
             rng.choice(choices) if rng.random() < 0.3 else None for choices in ([5, 5, 5, 0], [6, 7, 7, 8], MODES)
         )
-        flags = rng.random() < 0.5, rng.random() < 0.3
+        flags = rng.random() < 0.5, rng.random() < 0.3, [0, 0, 0, 1, 9000][ino % 5]
         return CreateFile(parent, name, mode, 0o22, cred, ino, -7, 2**62, self.time_ns(), self.data(), uid, gid, chmod, *flags)
 
     def time_ns(self) -> int:
@@ -132,6 +133,8 @@ def singles(run: Run) -> Iterator[tuple[ops.Op, int]]:
         yield ops.Create(op.parent, op.name, op.mode, op.umask, True, op.cred, op.ino), at_ns
         if op.data is not None:
             yield ops.CommitSlices(op.ino, (op.data,), 0, op.kill_priv, spills=op.spills), at_ns
+        if op.preallocated:
+            yield ops.Fallocate(op.ino, KEEP_SIZE, 0, op.preallocated), at_ns
         owners = V.UID * (op.uid is not None) | V.GID * (op.gid is not None)
         values = (op.chmod or 0, op.uid or 0, op.gid or 0, 0, op.atime_ns, op.mtime_ns, 0, op.cred)
         for valid in (owners, V.MODE * (op.chmod is not None), V.ATIME | V.MTIME):
@@ -192,6 +195,19 @@ def test_a_run_is_equivalent_to_its_single_changes(budget: Budget) -> None:
         assert not invariants.check(scene.world.txn)
     assert outcomes[0] > rounds // 2
     assert outcomes.keys() >= {errno.EDQUOT, errno.EINVAL, errno.EPERM, errno.ENOENT}
+
+
+@pytest.mark.parametrize(("state_format", "allocated"), [(9, 0), (10, 8192)])
+def test_a_step_preallocates_from_format_10_on(state_format: int, allocated: int) -> None:
+    world = World(state_format=state_format)
+    assert world.do(file(world.root, b"f", 0, preallocated=8192)).inode.allocated == allocated
+    assert not invariants.check(world.txn)
+
+
+def test_a_step_preallocates_at_most_one_chunk() -> None:
+    world = World()
+    (result,) = world.apply(Item(world.session, 1, 0, file(world.root, b"f", 0, preallocated=CHUNK_BYTES + 1)))
+    assert result.errno == errno.EINVAL
 
 
 def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:

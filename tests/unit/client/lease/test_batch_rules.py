@@ -36,9 +36,11 @@ def test_a_batch_refuses_changes_that_a_batch_request_cannot_encode() -> None:
         create(2, cred={"groups": [2**31] * 20_000}),
         (pb.Request(rename=pb.Rename(parent=1, parent2=2)), "rename", ATTR),
         (pb.Request(link=pb.Link()), "link", ATTR),
+        (pb.Request(fallocate=pb.Fallocate(ino=1, length=9)), "fallocate", ATTR),
+        (pb.Request(fallocate=pb.Fallocate(ino=1, mode=1, offset=1, length=9)), "fallocate", ATTR),
         commit(1, pos=1),
         commit(1, chunk=1),
-        change(valid=FATTR_SIZE),
+        change(valid=FATTR_SIZE, size=1),
         change(valid=FATTR_MODE, mode=0o2755),
         change(valid=FATTR_MODE, cred={"uid": 7}),
     ):
@@ -49,6 +51,12 @@ def test_a_batch_refuses_changes_that_a_batch_request_cannot_encode() -> None:
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize("filling", [commit(1), (pb.Request(fallocate={"ino": 1, "mode": 1, "length": 9}), "fallocate", ATTR)])
+def test_a_batch_merges_a_truncation_only_if_it_cuts_nothing(filling: tuple[pb.Request, str, bytes]) -> None:
+    open_batch, truncation = batch.Batch(1, 0.0), change(valid=FATTR_SIZE)
+    assert [open_batch.take(*step) for step in (create(1), truncation, filling, truncation)] == [True, True, True, False]
 
 
 def test_a_batch_does_not_merge_changes_into_a_file_after_its_rename() -> None:

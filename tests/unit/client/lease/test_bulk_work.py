@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterator
 
 import pytest
 
+from keelfs.base.processes import THREAD
 from keelfs.client.lease import bulk_work, demand
 from keelfs.client.lease.demand import Demand
 
 TOP = 1
+PROCESS = 1 << 23  # no real process has this ID
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +27,8 @@ class Mount:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.demand = Demand(lambda: self.now_s)
+        self.parents: dict[int, int] = {}
+        self.demand = Demand(lambda: self.now_s, lambda ino: self.parents.get(ino, 0))
         self.bulk: set[int] = set()
         self._numbers = itertools.count(TOP + 1)
 
@@ -42,6 +46,10 @@ class Mount:
 
     def mkdir(self, directory: int) -> int:
         return self.create(directory, is_directory=True)
+
+    def existing(self, parent: int) -> int:
+        self.parents[ino := next(self._numbers)] = parent
+        return ino
 
     def fill(self, directory: int, files: int) -> int:
         for _ in range(files):
@@ -149,6 +157,54 @@ def test_the_write_back_for_a_recall_does_not_interrupt_bulk_work(
     mount.now_s += pause_s
     mount.fill(directory, 2)
     assert bool(mount.bulk) == is_bulk
+
+
+@pytest.fixture
+def one_process(mount: Mount) -> Iterator[Mount]:
+    token = THREAD.set(PROCESS)
+    yield mount
+    THREAD.reset(token)
+
+
+def test_one_process_does_bulk_work_in_existing_directories(one_process: Mount) -> None:
+    packages = [one_process.existing(TOP) for _ in range(3)]
+    directories = [one_process.fill(one_process.existing(package), 16) for package in packages for _ in range(10)]
+    assert one_process.bulk == {*directories[8:10], *directories[12:]}  # 32 more files widen the tree to all packages
+
+
+def test_processes_do_not_add_up_in_existing_directories(one_process: Mount) -> None:
+    for rank in range(64):
+        THREAD.set(PROCESS + rank)
+        one_process.fill(one_process.existing(TOP), 8)
+    assert not one_process.bulk
+
+
+def test_a_checkpoint_is_not_part_of_the_bulk_work_of_another_thread(one_process: Mount) -> None:
+    checkpoints, data = one_process.existing(TOP), one_process.existing(TOP)
+    for _ in range(200):
+        one_process.fill(checkpoints, 8)
+        one_process.fill(one_process.existing(data), 40)
+    assert len(one_process.bulk) > 190
+    assert checkpoints not in one_process.bulk
+
+
+@pytest.mark.parametrize(("pause_s", "files"), [(0.3, 32), (2, 128)])
+def test_a_process_earns_its_tree_again_after_a_pause(one_process: Mount, pause_s: float, files: int) -> None:
+    for _ in range(20):
+        one_process.fill(one_process.existing(TOP), 10)
+    one_process.now_s += pause_s
+    directories = [one_process.fill(one_process.existing(TOP), 1) for _ in range(200)]
+    assert one_process.bulk.intersection(directories) == {*directories[files:]}
+
+
+def test_a_job_that_began_with_bulk_work_does_none_at_its_steps(one_process: Mount) -> None:
+    for _ in range(20):
+        one_process.fill(one_process.existing(TOP), 10)
+    one_process.bulk.clear()
+    for _ in range(200):
+        one_process.now_s += 0.25
+        one_process.fill(one_process.existing(TOP), 8)
+    assert not one_process.bulk
 
 
 def test_only_removals_in_a_row_earn_a_lease(mount: Mount) -> None:

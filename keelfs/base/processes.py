@@ -5,10 +5,15 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Final, NamedTuple
 
 from keelfs.base.bounded import Recent
 from keelfs.base.process_ids import id_in_proc
+
+#: The thread on whose behalf the current code runs, or 0 if that is unknown. A driver sets it for each request, and tasks
+#: inherit it.
+THREAD: Final = ContextVar("thread", default=0)
 
 _THREADS_MAX: Final = 4096
 _TRUST_MIN_S, _TRUST_MAX_S = 0.0005, 5.0

@@ -1,0 +1,300 @@
+"""What it costs to copy a tree in, and that a job on the same mount is not affected.
+
+Each tool makes the calls that strace(1) shows for one of its files: rsync, rclone, GNU tar and uv.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.base.processes import THREAD
+from keelfs.client.lease import batcher, bulk_work, packer
+from keelfs.client.operations import FATTR_ATIME, FATTR_MODE, FATTR_MTIME, AttrChanges
+from keelfs.core import reads
+from keelfs.core.cluster import formats
+from keelfs.core.ops.fallocate import KEEP_SIZE
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close, write
+from tests.kit.client.local_mount import USER
+from tests.unit.client.lease_scene import Mount, Scene, change_and_check, scene
+
+OLD, NEW = b"old" * 3000, b"new" * 2900
+#: No process has these IDs, so /proc does not affect the tests.
+TOOL, JOB = 1 << 23, 1 << 24
+BULK_FILES: Final = 8
+DIRECTORIES: Final = [f"tree/{number}" for number in range(8)]
+PATHS: Final = [f"{directory}/{number}" for directory in DIRECTORIES for number in range(4)]
+#: The first files earn the leases.
+FIRST, REST = PATHS[:BULK_FILES], PATHS[BULK_FILES:]
+LEASES: Final = 6
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """Mount `one` has written the tree without a lease. No timer seals a batch or a pack."""
+    for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
+        monkeypatch.setattr(module, name, 3600)
+    monkeypatch.setattr(bulk_work, "BULK_FILES", 1000)
+    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES // 4)
+    async with scene(tmp_path) as mounts:
+        for path in ("tree", *DIRECTORIES):
+            await mounts.one.mkdir(path)
+        for path in PATHS:
+            await mounts.one.write(path, OLD)
+        mounts.one.meta.router.held.bulk._trees.clear()  # that was long ago
+        monkeypatch.setattr(bulk_work, "BULK_FILES", BULK_FILES)
+        yield mounts
+
+
+@contextlib.contextmanager
+def process(number: int) -> Iterator[None]:
+    token = THREAD.set(number)
+    try:
+        yield
+    finally:
+        THREAD.reset(token)
+
+
+@contextlib.asynccontextmanager
+async def counting(both: Scene) -> AsyncIterator[Counter[str]]:
+    """Count the uploads of mount `one`, and its requests by kind, until everything is durable."""
+    counts, sender, puts = Counter[str](), both.one.meta.sender, both.store.puts
+    submit = sender.submit
+
+    def counting_submit(request: pb.Request, *args: Any, **options: Any) -> Any:
+        if (kind := request.WhichOneof("op")) not in ("allocate_ids", "note_reads", "offer_mark", "take_deletes"):
+            counts[kind] += 1
+        return submit(request, *args, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sender, "submit", counting_submit)
+        yield counts
+        await both.one.sync()
+    counts["uploads"] = both.store.puts - puts
+
+
+async def create(mount: Mount, path: str, flags: int = os.O_WRONLY | os.O_EXCL) -> tuple[int, int]:
+    attr, opened = await mount.fs.io.create(*await mount.place(path), 0o600, 0, flags, USER)
+    return attr.ino, opened.fh
+
+
+async def set_attributes(mount: Mount, ino: int, valid: int) -> None:
+    await mount.fs.attributes.setattr(ino, AttrChanges(valid, 0o644, 0, 0, 0, 5, 7, 0), None, USER)
+
+
+async def rsync(mount: Mount, path: str) -> None:
+    ino, fh = await create(mount, f"{path}.6JQXKR", os.O_RDWR | os.O_EXCL)
+    await set_attributes(mount, ino, FATTR_MODE)
+    await write(mount.fs, ino, fh, 0, NEW)
+    await close(mount.fs, ino, fh)
+    await set_attributes(mount, ino, FATTR_ATIME | FATTR_MTIME)
+    await set_attributes(mount, ino, FATTR_MODE)
+    await mount.rename(f"{path}.6JQXKR", path)
+
+
+async def rclone(mount: Mount, path: str) -> None:
+    ino, fh = await create(mount, f"{path}.partial", os.O_WRONLY | os.O_TRUNC)
+    await mount.fs.io.fallocate(ino, fh, 0, len(NEW), KEEP_SIZE, USER)
+    await write(mount.fs, ino, fh, 0, NEW)
+    await close(mount.fs, ino, fh)
+    await set_attributes(mount, ino, FATTR_ATIME | FATTR_MTIME)
+    await mount.rename(f"{path}.partial", path)
+
+
+async def tar(mount: Mount, path: str) -> None:
+    await mount.unlink(path)
+    ino, fh = await create(mount, path)
+    await write(mount.fs, ino, fh, 0, NEW)
+    await set_attributes(mount, ino, FATTR_MTIME)
+    await set_attributes(mount, ino, FATTR_MODE)
+    await close(mount.fs, ino, fh)
+
+
+async def uv(mount: Mount, path: str) -> None:
+    """With `--link-mode=copy`."""
+    fs, source = mount.fs, await mount.ino("cache/last")
+    ino, first_fh = await create(mount, f"{path}.tmp", os.O_RDWR | os.O_EXCL)
+    source_fh = (await fs.io.open(source, os.O_RDONLY, USER)).fh
+    fh = (await fs.io.open(ino, os.O_WRONLY | os.O_TRUNC, USER)).fh
+    await set_attributes(mount, ino, FATTR_MODE)
+    assert await fs.io.copy_range(source, source_fh, 0, ino, fh, 0, 1 << 30, USER) == len(NEW)
+    await close(fs, ino, fh)
+    await close(fs, source, source_fh)
+    await mount.rename(f"{path}.tmp", path)
+    await close(fs, ino, first_fh)
+
+
+async def fill_cache(mount: Mount) -> None:
+    """Leave `cache/last` in a pack, and without a lease."""
+    await mount.mkdir("cache")
+    for name in (*range(2 * BULK_FILES), "last"):
+        await mount.write(f"cache/{name}", NEW)
+    await mount.sync()
+    mount.meta.router.return_leases()
+
+
+async def copy(both: Scene, paths: list[str], tool: Callable[[Mount, str], Awaitable[None]] = rsync) -> None:
+    with process(TOOL):
+        for path in paths:
+            await tool(both.one, path)
+
+
+def size_at_server(both: Scene, path: str) -> int:
+    return reads.resolve(both.harness.server.store, both.one.fs.root, path.encode()).size
+
+
+@pytest.mark.parametrize("tool", [rsync, rclone, tar, uv])
+async def test_replacing_a_tree_takes_one_request_for_each_directory(both: Scene, tool: Any) -> None:
+    await fill_cache(both.one)
+    await copy(both, FIRST, tool)
+    await both.one.sync()
+    async with counting(both) as counts:
+        await copy(both, REST, tool)
+        assert {size_at_server(both, path) for path in REST} == {len(OLD)}
+    assert counts.pop("open", 0) + counts.pop("read_slices", 0) <= len(REST) * (tool is uv)  # of its source
+    assert counts == {"acquire_lease": LEASES, "run": 1, "uploads": 1}
+    assert [await both.two.read(path) for path in PATHS] == [NEW] * len(PATHS)
+
+
+async def test_a_mount_that_cannot_see_the_process_leases_no_existing_directory(both: Scene) -> None:
+    for path in PATHS:
+        await rsync(both.one, path)
+        assert size_at_server(both, path) == len(NEW)
+
+
+async def test_the_open_of_a_replaced_file_waits_for_the_rename(both: Scene) -> None:
+    old = await both.one.ino(REST[0])
+    await copy(both, [*FIRST, *REST])
+    with pytest.raises(FsError):
+        await both.one.fs.io.open(old, os.O_WRONLY, USER)
+    assert size_at_server(both, REST[0]) == len(NEW)
+
+
+async def test_links_to_files_without_a_lease_ask_for_none(both: Scene) -> None:
+    await copy(both, FIRST)
+    await both.one.sync()
+    with process(TOOL):
+        async with counting(both) as counts:
+            for path in REST:
+                await both.one.link(path, f"{path}.link")
+    assert +counts == {"link": len(REST)}
+
+
+@pytest.mark.parametrize("directory", [DIRECTORIES[2], DIRECTORIES[-1], f"{DIRECTORIES[2]}/new"])
+async def test_the_shards_of_a_job_in_the_same_tree_are_not_written_back(both: Scene, directory: str) -> None:
+    await copy(both, [*FIRST, REST[0]])
+    with process(TOOL):
+        await both.one.mkdir(f"{DIRECTORIES[2]}/new")
+    assert await both.one.holds(DIRECTORIES[2])
+    for rank in range(BULK_FILES - 3):  # with more, the directory would have enough files of its own
+        with process(JOB + rank):
+            await both.one.write(f"{directory}/{rank}.tmp", OLD)
+            assert size_at_server(both, f"{directory}/{rank}.tmp") == len(OLD)
+        await copy(both, [REST[4 + rank]])
+        with process(JOB + rank):
+            await both.one.rename(f"{directory}/{rank}.tmp", f"{directory}/{rank}.shard")
+            assert size_at_server(both, f"{directory}/{rank}.shard") == len(OLD)
+
+
+async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_directory(both: Scene) -> None:
+    with process(JOB):
+        ino, fh = await create(both.one, f"{DIRECTORIES[2]}/shard.tmp")
+    await copy(both, [*FIRST, REST[0]])
+    assert await both.one.holds(f"{DIRECTORIES[2]}/shard.tmp")
+    with process(JOB):
+        await write(both.one.fs, ino, fh, 0, OLD)
+        await close(both.one.fs, ino, fh)
+        assert size_at_server(both, f"{DIRECTORIES[2]}/shard.tmp") == len(OLD)
+        await both.one.rename(f"{DIRECTORIES[2]}/shard.tmp", f"{DIRECTORIES[2]}/shard")
+    assert b"shard" in both.at_server(DIRECTORIES[2])
+
+
+@pytest.mark.parametrize(("who", "flags", "size"), [(JOB, os.O_APPEND, len(OLD + NEW)), (TOOL, os.O_TRUNC, len(NEW))])
+async def test_an_older_file_that_is_changed_in_place_is_not_written_back(both: Scene, who: int, flags: int, size: int) -> None:
+    await copy(both, [*FIRST, REST[0]])
+    ino = await both.one.ino(REST[1])
+    with process(who):
+        fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
+        await write(both.one.fs, ino, fh, 0, NEW)
+        await close(both.one.fs, ino, fh)
+    assert size_at_server(both, REST[1]) == size
+    assert await both.one.holds(DIRECTORIES[2])
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+async def test_a_crash_loses_no_file_that_tar_has_removed_and_written_again(both: Scene, is_linked: bool) -> None:
+    """The removal is sent without the new file: the batch ends there, or the lease does not cover the old file."""
+    if is_linked:
+        await both.one.link(REST[1], "second name")
+    await copy(both, [*FIRST, REST[0]], tar)
+    with process(TOOL):
+        await both.one.unlink(REST[1])
+        await both.one.sync()
+        for number in range(BULK_FILES * is_linked):  # the removal has ended the lease
+            await both.one.write(f"{DIRECTORIES[2]}/other{number}")
+        assert await both.one.holds(DIRECTORIES[2])
+        await both.one.write(REST[1], NEW)
+    assert size_at_server(both, REST[1]) == len(NEW)
+
+
+async def test_the_times_of_a_directory_wait_for_the_file_that_another_thread_is_writing(both: Scene) -> None:
+    """rsync and rclone set them meanwhile. Otherwise that file would need an upload of its own."""
+    await copy(both, [*FIRST, REST[0]])
+    with process(TOOL):
+        async with counting(both) as counts:
+            ino, fh = await create(both.one, f"{DIRECTORIES[2]}/new")
+            setting = asyncio.ensure_future(set_attributes(both.one, await both.one.ino(DIRECTORIES[2]), FATTR_MTIME))
+            await asyncio.sleep(0)
+            await write(both.one.fs, ino, fh, 0, NEW)
+            await close(both.one.fs, ino, fh)
+            await setting
+    assert counts == {"run": 1, "setattr": 1, "uploads": 1}
+
+
+@pytest.mark.parametrize("data", [b"", b"inline", NEW, NEW * 3])
+@pytest.mark.parametrize("is_finalized", [True, False])
+async def test_a_preallocation_reaches_the_service(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, data: bytes, is_finalized: bool
+) -> None:
+    if not is_finalized:
+        monkeypatch.setattr(formats, "PREALLOCATION", formats.NEWEST + 1)
+    await copy(both, [*FIRST, REST[0]])
+    with process(TOOL):
+        async with counting(both) as counts:
+            ino, fh = await create(both.one, path := f"{DIRECTORIES[2]}/new")
+            await both.one.fs.io.fallocate(ino, fh, 0, 20_000, KEEP_SIZE, USER)
+            await write(both.one.fs, ino, fh, 0, data)
+            await close(both.one.fs, ino, fh)
+            local = await answer(both.one.fs.attributes.getattr(ino, None))
+    assert counts["fallocate"] == (not is_finalized)
+    stored = await both.two.find(path)
+    assert stored.fields._replace(version=0, data_version=0) == local.fields._replace(version=0, data_version=0)
+    assert await both.two.read(path) == data
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_random_changes_by_several_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(bulk_work, "BULK_FILES", 4)
+    monkeypatch.setattr(bulk_work, "BRANCH_FILES", 1)
+    monkeypatch.setattr(bulk_work.BulkWork, "covers_all_programs", lambda self, directory: False)
+    monkeypatch.setattr("keelfs.client.lease.demand.QUIET_S", 0)
+
+    async def work(both: Scene, number: int) -> None:
+        with process(TOOL + number):
+            await change_and_check(both, random.Random(f"{seed} {number}"), number, 100)
+
+    async with scene(tmp_path, trash_days=seed % 2) as both:
+        for path in ("a", "a/b", "c"):
+            await both.one.mkdir(path)
+        await asyncio.gather(*[work(both, number) for number in range(2)])
+        assert both.harness.server.leader_state.leases.recalled
