@@ -65,7 +65,7 @@ def test_a_replaced_source_restarts_fenced_and_can_become_a_mirror(sites: Sites)
     sites.serve("old", "--listen", old)
     sites.ok("format", f"keel://{old}/home", "--store", f"file://{home}/objects")
     sites.mountpoint.mkdir()
-    sites.ok("mount", "-d", f"keel://{old}/home", sites.mountpoint)
+    sites.ok("mount", "-d", "-o", "dirsync", f"keel://{old}/home", sites.mountpoint)  # so the source acknowledges each change
     (sites.mountpoint / "kept").write_text("kept")
     sites.ok("mirror", "create", "--source", old, "--data", home / "new", "--name", "m", "--listen", new)
     copy = shutil.copytree(home / "new", home / "copy")  # before the first start

@@ -142,12 +142,12 @@ def _work(step: Step, name: str) -> None:
     step.world.sync(MOUNTS)
 
 
-def _skip_if_refused(step: Step, reader: Reader, reason: Refusal) -> bool:
-    """Restart a reader. If it is refused for this reason, give it the refusal's cursor and return True."""
+def _skip_if_refused(step: Step, reader: Reader, *reasons: Refusal) -> bool:
+    """Restart a reader. If it is refused for one of these reasons, give it the refusal's cursor and return True."""
     _connect(step, reader)
     refusal = _read(step, reader)
     if refusal is not None:
-        assert refusal.reason is reason, f"{reader} is refused as {refusal.reason}, not as {reason}: {refusal}"
+        assert refusal.reason in reasons, f"{reader} is refused as {refusal.reason}, not as {reasons}: {refusal}"
         reader.cursor = refusal.cursor
     return refusal is not None
 
@@ -216,6 +216,8 @@ def _trim(step: Step, spared: str) -> None:
 def check_restore(step: Step) -> None:
     """Check readers that had every name of a cluster that was then restored from its backups, and so lost its changelog."""
     for reader in step.world.readers:
+        # Its cursor may have passed an idle leader's housekeeping, which the backups lack. It has nothing to undo then.
+        _skip_if_refused(step, reader, Refusal.OTHER_HISTORY, Refusal.TRIMMED)
         _skip_if_refused(step, reader, Refusal.TRIMMED)
     compare(step)
 
