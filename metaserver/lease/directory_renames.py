@@ -59,6 +59,7 @@ class _Loss:
     until_s: float
     blockers: set[int]  # the other sessions that had unsettled claims then, and still have them
     reported: set[int] = field(default_factory=set)  # the directories whose rename has failed once
+    tickets: set[bytes] = field(default_factory=set)  # of those renames, if they have a request ID (core/receipts.py)
 
 
 class _Trees:
@@ -111,9 +112,14 @@ class DirectoryRenames:
         if losses := [loss for loss in self._remaining() if loss.volume == stream.volume and loss.session != stream.session]:
             trees = _Trees(self._txn, stream.session, request)
             for loss in losses:
-                if not loss.reported.issuperset(trees.tops) and any(trees.among(loss.directories)):
+                # All attempts with one request ID must fail. The refusal gets its receipt only later, if at all, so another
+                # attempt could otherwise succeed, and nobody would hear of the loss.
+                is_unreported = not loss.reported.issuperset(trees.tops) or request.ticket in loss.tickets
+                if is_unreported and any(trees.among(loss.directories)):
                     _log.warning(_INCOMPLETE, directory=trees.tops[0], lost_mount=loss.client)
                     loss.reported.update(trees.tops)
+                    if request.ticket:
+                        loss.tickets.add(request.ticket)
                     self._refused.setdefault(stream.session, set()).add(request.seq)
         return FsError(errno.EIO, _INCOMPLETE) if request.seq in self._refused.get(stream.session, ()) else None
 

@@ -18,6 +18,7 @@ from keelfs.client.session.detach import end_abandoned
 from keelfs.client.session.session_files import SessionFile
 from keelfs.metaserver.lease import directory_renames
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
+from tests.kit.servers.meta_calls import meta_calls
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
@@ -167,6 +168,17 @@ async def test_each_directory_above_a_lost_writer_is_refused_once(both: Scene) -
             with pytest.raises(FsError, match="files may be missing"):
                 await both.two.rename(directory, f"{directory}.done")
             await both.two.rename(directory, f"{directory}.done")
+
+
+async def test_all_attempts_of_a_grpc_rename_fail_if_a_writer_is_lost(both: Scene) -> None:
+    """Regression: only the first was refused, and then got the success of the second as its outcome."""
+    await unpack(both.one, "ckpt/tmp")
+    async with both.away(), meta_calls(both.harness) as meta:
+        await both.expire()
+        publish = {"rename": {"path": "ckpt/tmp", "new_path": "ckpt/step", "request_id": "1"}}
+        assert await meta.errnos(publish, publish) == [errno.EIO] * 2
+        assert both.at_server("ckpt") == [b"tmp"]
+        await meta.Rename("ckpt/tmp", new_path="ckpt/step", request_id="2")
 
 
 async def test_a_writer_is_lost_too_if_its_successor_ends_its_session(both: Scene) -> None:
