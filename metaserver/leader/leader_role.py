@@ -84,9 +84,9 @@ class LeaderRole:
 
     def on_client_frame(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
         """End the waits that a frame makes needless."""
-        # A claim may block requests for minutes. Starting them again drops the withdrawn ones, and the others wait again.
+        # A claim may block requests for minutes, whereas all other waits end within seconds.
         if frame.withdrawn:
-            self._tables.leases.claims.leave(stream)
+            self._tables.leases.claims.withdraw(stream, stream.withdrawn)
         # The grace period need not wait for a client that takes no exclusive leases, and so answers no recall. That holds only
         # from the first frame after the attach. At the attach, the client may still have been using its shared lease from the
         # previous leader, or showing stale pages.

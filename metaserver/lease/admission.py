@@ -190,13 +190,13 @@ class Admission:
             return True
         if writers.claimants:
             self._note_blocked(stream, request, writers.claimants[0])
-            table.claims.wait(writers.claimants[0], stream, partial(again, False))
+            table.claims.wait(writers.claimants[0], stream, partial(again, False), request.id)
             return True
         # No lease conflicts, but the holder of a revoked lease may have unsent changes, such as the creation of a lock file
         # (invariant L10). So wait for that session. A change that opens a file must not wait here, because its client reports
         # no closed files while an open is unanswered. `refusal_by_claim` makes the client retry such a change instead.
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
-            table.claims.wait(blocker, stream, partial(again, False))
+            table.claims.wait(blocker, stream, partial(again, False), request.id)
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 

@@ -10,7 +10,7 @@ Each claim in the state (core/lock/claims.py) is one of three kinds:
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
@@ -38,7 +38,8 @@ class _Claimant:
 
     volume: int
     directories: set[int] = field(default_factory=set)
-    waiting: dict[object, list[Callable[[], None]]] = field(default_factory=dict)  # by stream or admin call
+    # By stream or admin call: the ID of each waiting request, and the function that resumes it.
+    waiting: dict[object, list[tuple[int, Callable[[], None]]]] = field(default_factory=dict)
     blocks_since_s: float | None = None
 
 
@@ -77,7 +78,7 @@ class Claims:
         if not sessions:
             del self._sessions[claimant.volume]
         # Resume last. The waiters check the claims again, and must not find this session among them.
-        for resume in chain.from_iterable(claimant.waiting.values()):
+        for _, resume in chain.from_iterable(claimant.waiting.values()):
             resume()
 
     def sessions(self) -> list[int]:
@@ -137,13 +138,23 @@ class Claims:
         claimant = self._claimants.get(session)
         return 0.0 if claimant is None or claimant.blocks_since_s is None else self._clock() - claimant.blocks_since_s
 
-    def wait(self, blocker: int, waiter: object, resume: Callable[[], None]) -> None:
-        """Call `resume` when a session's claims are settled, or when `waiter` leaves."""
-        self._claimants[blocker].waiting.setdefault(waiter, []).append(resume)
+    def wait(self, blocker: int, waiter: object, resume: Callable[[], None], request_id: int = 0) -> None:
+        """Call `resume` when a session's claims are settled, or when `waiter` leaves or withdraws the request."""
+        self._claimants[blocker].waiting.setdefault(waiter, []).append((request_id, resume))
 
     def leave(self, waiter: object) -> None:
-        """End the waits of a stream or a call. Otherwise requests that nobody wants would stay in memory for minutes."""
-        for resume in [resume for claimant in self._claimants.values() for resume in claimant.waiting.pop(waiter, ())]:
+        """End the waits of a stream or a call that has ended. Otherwise its requests would stay in memory for minutes."""
+        for _, resume in [wait for claimant in self._claimants.values() for wait in claimant.waiting.pop(waiter, ())]:
+            resume()
+
+    def withdraw(self, waiter: object, request_ids: Container[int]) -> None:
+        """End the waits of some of a stream's requests."""
+        ended = []
+        for claimant in self._claimants.values():
+            if waits := claimant.waiting.get(waiter):
+                ended += [resume for request_id, resume in waits if request_id in request_ids]
+                waits[:] = [wait for wait in waits if wait[0] not in request_ids]
+        for resume in ended:
             resume()
 
     # --- unneeded claims ---

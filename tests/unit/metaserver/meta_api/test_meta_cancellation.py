@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -74,6 +75,24 @@ async def test_calls_that_time_out_behind_a_claim_neither_block_others_nor_take_
         assert await meta.names("leased") == ["wanted"]
         assert not (await meta.ListXattr("leased")).names
         await meta.SetXattr(**xattr, request_id="1")  # a dropped attempt has no outcome
+
+
+async def test_a_withdrawal_does_not_start_the_other_waiting_requests_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: calls that timed out one after another took quadratic time."""
+    async with serving(tmp_path) as leader, meta_calls(leader) as meta:
+        holder, claims = await mount(leader, leases=False), leader.server.leader_state.leases.claims
+        await meta.names()
+        stream = stream_of_calls(leader)
+        claims.unsettle(holder.attached.session, stream.volume, [holder.root])
+        monkeypatch.setattr(claims, "wait", wait := Mock(wraps=claims.wait))
+        calls = [meta.MkDir(str(number)) for number in range(8)]
+        await until(lambda: wait.call_count == len(calls))
+        while calls:
+            calls.pop().cancel()
+            await until(lambda: stream.in_flight == len(calls))
+        assert wait.call_count == 8
 
 
 async def test_a_change_that_is_cancelled_during_a_recall_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
