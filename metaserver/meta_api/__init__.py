@@ -5,6 +5,7 @@ grants, permissions, quotas, leases and the changelog apply without any code her
 
     service.py    the calls, and the choice of the grant under which each one runs
     batches.py    runs the requests of a batch, and bounds its response
+    pace.py       limits the time that one identity's calls take in each iteration of the event loop
     user.py       resolves paths and sends requests as one POSIX user
     sessions.py   sessions without a socket, which the calls of one client share
     arguments.py  validates and converts the fields of requests

@@ -6,14 +6,13 @@ and a batch of listings costs no more than one full response. Changes have small
 
 from __future__ import annotations
 
-import asyncio
 import errno
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NoReturn
 
 import grpc
 
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import run_together
 from keelfs.core.inode import acl
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_LIST_MAX, XATTR_VALUE_MAX, XATTRS_MAX
@@ -21,13 +20,14 @@ from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.meta_api import arguments
 from keelfs.protos import meta_service_pb2 as api
 
+_log = get_logger(__name__)
+
 RESPONSE_BYTES_MAX: Final = 4 << 20
-#: An ordinary batch begins within this time. Splitting it would cost further frames and log entries.
-STEP_S: Final = 0.005
 #: The method for each field of `AnyRequest`.
 METHODS: Final = {field.name: field.name.title().replace("_", "") for field in api.AnyRequest.DESCRIPTOR.fields}
 
 _SMALL_BYTES: Final = 4096  # the room that each request has for attributes or an error
+_MESSAGE_BYTES: Final = _SMALL_BYTES - 128  # leaves room for the other fields of an error
 _TEXT_FACTOR: Final = 4  # a byte that is not UTF-8 becomes U+FFFD, and is also in the `raw_` twin
 _ENTRY_BYTES: Final = _TEXT_FACTOR * NAME_MAX + 256  # a directory entry with its attributes
 _FRAMING_BYTES: Final = 16  # the tags, lengths and numbers of an element of a list
@@ -45,6 +45,14 @@ _RESPONSE_FULL: Final = api.AnyResponse(
         reason="response-full",
     )
 )
+_UNEXPECTED: Final = api.AnyResponse(
+    error=api.Error(
+        code=grpc.StatusCode.UNKNOWN.value[0],
+        message="the request has failed unexpectedly, and may have taken effect; see the server's log",
+        error_number=errno.EIO,
+        reason="failed",
+    )
+)
 
 
 class RequestFailed(MetaserverError):
@@ -55,30 +63,11 @@ class RequestFailed(MetaserverError):
         self.error = error
 
 
-class _Pace:
-    """Lets the requests of a batch begin for only STEP_S in each iteration of the event loop.
-
-    Finding the grant of a deep inode takes milliseconds, and the lane of a session paces only what comes after that.
-    """
-
-    def __init__(self) -> None:
-        self._ends_s: float | None = None
-
-    async def wait(self) -> None:
-        while self._ends_s is not None and time.monotonic() > self._ends_s:  # noqa: ASYNC110  # it waits for one iteration
-            await asyncio.sleep(0)
-        if self._ends_s is None:
-            self._ends_s = time.monotonic() + STEP_S
-            asyncio.get_running_loop().call_soon(self._end_step)
-
-    def _end_step(self) -> None:
-        self._ends_s = None
-
-
 async def abort_request(code: grpc.StatusCode, message: str, trailers: Any) -> NoReturn:
     """Raise RequestFailed. In a batch, this takes the place of gRPC's `abort`, which would end the whole call."""
     details = dict(trailers)
     number, reason = int(details["keelfs-errno"]), details["keelfs-reason"]
+    message = message.encode()[:_MESSAGE_BYTES].decode(errors="ignore")  # it may quote a whole path
     raise RequestFailed(api.Error(code=code.value[0], message=message, error_number=number, reason=reason))
 
 
@@ -86,14 +75,16 @@ async def run(
     requests: Sequence[api.AnyRequest], answer: Callable[[api.AnyRequest], Awaitable[api.AnyResponse]]
 ) -> api.BatchResponse:
     """Answer the requests with `answer`, which may raise RequestFailed. Cancelling this cancels all that have not finished."""
-    responses, pace = [_RESPONSE_FULL] * len(requests), _Pace()
+    responses = [_RESPONSE_FULL] * len(requests)
 
     async def respond(position: int) -> None:
-        await pace.wait()
         try:
             responses[position] = await answer(requests[position])
         except RequestFailed as failure:
             responses[position] = api.AnyResponse(error=failure.error)
+        except Exception:
+            _log.exception("a request of a batch has failed unexpectedly")
+            responses[position] = _UNEXPECTED
 
     room_bytes = RESPONSE_BYTES_MAX - _SMALL_BYTES * len(requests)
     waiting = dict(enumerate(map(_large_bytes, requests)))

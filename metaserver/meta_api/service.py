@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import functools
 import os
 import stat
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final
@@ -27,6 +27,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.meta_api import arguments, batches, replies
 from keelfs.metaserver.meta_api.arguments import Location
+from keelfs.metaserver.meta_api.pace import Pace
 from keelfs.metaserver.meta_api.sessions import CallSession, CallSessions
 from keelfs.metaserver.meta_api.user import AT_JUNCTION, User
 from keelfs.metaserver.resources import ServerResources
@@ -43,10 +44,11 @@ _SPECIAL_ERRORS: Final = {AT_JUNCTION: (errno.EXDEV, "junction"), receipts.REUSE
 
 
 def _public(handler: _Handler) -> _Handler:
-    """Decorate a call, so that it fails with the status, errno and reason that the contract promises."""
+    """Decorate a call, so that it is paced, and fails with the status, errno and reason that the contract promises."""
 
     @functools.wraps(handler)
     async def answer(service: MetaService, request: Any, call: Call) -> Any:
+        await service.paces[call.caller.name].wait()
         try:
             return await handler(service, request, call)
         except FsError as error:
@@ -85,6 +87,7 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
         self._sessions = CallSessions(leadership)
+        self.paces: Final = defaultdict[str, Pace](Pace)  # by identity; the gate admits only those with a grant
 
     # --- reads ---
 
@@ -264,8 +267,7 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         await self._collect_journals(volume, call)  # a leaseholder may have created the inode, and not sent it yet
-        async with self._walk_turns:  # a whole batch may have waited together
-            await asyncio.sleep(0)
+        await self.paces[call.caller.name].wait()  # a whole batch may have waited together
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         return None

@@ -6,7 +6,9 @@ import asyncio
 import errno
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import grpc
 import pytest
 
 from keelfs.core import keys, receipts
@@ -16,7 +18,7 @@ from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_VALUE_MAX
 from keelfs.metaserver.admin import gate
 from keelfs.metaserver.admin.call_rules import BATCH_REQUESTS_MAX, META
 from keelfs.metaserver.lease import table
-from keelfs.metaserver.meta_api import batches, sessions
+from keelfs.metaserver.meta_api import batches, pace, sessions
 from keelfs.metaserver.meta_api.service import MetaService
 from keelfs.metaserver.meta_api.user import User
 from keelfs.metaserver.serving.session_streams import SessionStreams
@@ -43,7 +45,7 @@ def creates(count: int, prefix: str = "f") -> list[dict[str, Any]]:
 @pytest.fixture
 def frames(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of requests in each frame that has any."""
-    monkeypatch.setattr(batches, "STEP_S", 3600)
+    monkeypatch.setattr(pace, "STEP_S", 3600)
     counts, take = list[int](), SessionStreams.take
 
     def count(streams: SessionStreams, session: Any, stream: Any, raw: bytes) -> None:
@@ -105,6 +107,28 @@ async def test_a_request_cannot_leave_the_volume_or_the_token_of_its_batch(site:
     await refused(meta.batch(*requests, volume=""), errno.EINVAL)
     assert await meta.errnos(STAT, volume="missing") == [errno.ENOENT]
     assert await meta.errnos() == []
+
+
+async def test_a_revocation_stops_the_requests_of_a_batch_that_still_wait(
+    site: Site, monkeypatch: pytest.MonkeyPatch, meta: MetaCalls
+) -> None:
+    monkeypatch.setattr(table, "LEASE_S", 3600)
+    await site.grant("team")
+    holder = await mount(site.admin)
+    await holder.mkdir(b"leased")
+    holder.frozen = True
+    async with meta_calls(site.client("team")) as team:
+        call = team.batch(*creates(2, "leased/"), *[{"read_dir": {"path": "leased"}}] * 8)  # most listings wait for room
+        await holder.until(lambda: holder.recalled)
+        await site.revoke("team")
+        holder.thaw()
+        assert {response.error.error_number for response in (await call).responses} == {errno.EAGAIN, errno.EACCES}
+    assert await meta.names("leased") == []
+
+
+async def test_one_request_id_for_two_changes_of_a_batch_makes_only_one(meta: MetaCalls) -> None:
+    assert sorted(await meta.errnos(*[{"create": {"path": name, "request_id": "1"}} for name in "ab"])) == [0, errno.EINVAL]
+    assert len(await meta.names()) == 1
 
 
 async def test_attempts_in_one_batch_take_effect_once(meta: MetaCalls) -> None:
@@ -222,9 +246,10 @@ async def test_each_request_counts_toward_the_limit_on_calls(
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
-async def test_the_event_loop_runs_between_the_slow_requests_of_a_batch(
+async def test_the_event_loop_runs_between_the_slow_requests_of_all_batches_of_a_client(
     meta: MetaCalls, monkeypatch: pytest.MonkeyPatch, is_missing: bool
 ) -> None:
+    """Regression: each batch had a step of its own, so a client with many batches got many."""
     inode, find = 999 if is_missing else await meta.inode("/"), MetaService._granted_directory
     in_this_iteration, counts = list[None](), list[int]()
 
@@ -234,10 +259,30 @@ async def test_the_event_loop_runs_between_the_slow_requests_of_a_batch(
         asyncio.get_running_loop().call_soon(in_this_iteration.clear)
         return find(*arguments)
 
-    monkeypatch.setattr(batches, "STEP_S", -1)
+    monkeypatch.setattr(pace, "STEP_S", -1)
     monkeypatch.setattr(MetaService, "_granted_directory", count)
-    assert await meta.errnos(*[{"get_attr": {"inode": inode}}] * 32) == [errno.ENOENT * is_missing] * 32
+    calls = [meta.errnos(*[{"get_attr": {"inode": inode}}] * BATCH_REQUESTS_MAX) for _ in range(8)]
+    assert await asyncio.gather(*calls) == [[errno.ENOENT * is_missing] * BATCH_REQUESTS_MAX] * 8
     assert max(counts) <= 2
+
+
+async def test_an_unexpected_exception_fails_only_its_own_request(
+    meta: MetaCalls, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(User, "stat", Mock(side_effect=KeyError("a bug")))
+    failed, created = (await meta.batch(STAT, *creates(1))).responses
+    assert (failed.error.code, failed.error.error_number) == (grpc.StatusCode.UNKNOWN.value[0], errno.EIO)
+    assert created.HasField("create")
+    assert "has failed unexpectedly" in caplog.text
+
+
+async def test_an_error_that_quotes_a_long_path_fits_into_the_room_of_its_request(site: Site) -> None:
+    await site.grant("team")
+    path = "/".join(["\x7f" * NAME_MAX] * 5)
+    async with meta_calls(site.client("team"), signed_token(site.certs, limit=LIMIT | {"path": path})) as token:
+        for response in (await token.batch({"get_attr": {"path": path}}, STAT)).responses:
+            assert response.HasField("error")
+            assert response.ByteSize() <= batches._SMALL_BYTES
 
 
 async def test_the_largest_results_fit_into_the_room_that_they_reserve(meta: MetaCalls) -> None:
