@@ -326,14 +326,18 @@ def test_bad_first_headers_are_refused_without_quoting_the_token(case):
 
 async def test_an_undecodable_request_fails_only_its_own_call(site):
     async with channel(site.admin.admin, site.admin.credentials) as grpc_channel:
-        for path in ("/grpc.health.v1.Health/Check", "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"):
+        for path, valid in (
+            ("/grpc.health.v1.Health/Check", b""),
+            ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", b""),
+            ("/keelfs.meta.v1.Meta/Batch", b"\n\3vol"),
+        ):
             for raw, number in ((b"\xff", errno.EINVAL), (b"\n\1\xff", errno.EINVAL), (bytes(300_000), errno.E2BIG)):
                 assert await refused(grpc_channel.unary_unary(path)(raw)) == (
                     grpc.StatusCode.INVALID_ARGUMENT,
                     "bad-request",
                     number,
                 )
-            await grpc_channel.unary_unary(path)(b"")
+            await grpc_channel.unary_unary(path)(valid)
 
 
 async def test_a_health_watcher_that_does_not_read_blocks_no_status_update():
