@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import itertools
 import os
+import platform
 import shutil
 import sys
 import tempfile
@@ -23,6 +24,7 @@ from typing import Any, Final, NamedTuple
 import grpc
 
 from bench.nodes import RaftGroups, raft_groups
+from bench.peers import add_origins
 from bench.processes import await_idle, cpu_s
 from bench.programs import BenchError, is_listening, run, spawn, stop, wait_until
 from keelfs.admin.node.free_ports import free_port_pair
@@ -152,7 +154,7 @@ async def _print_table(node: RaftGroups, home: Path, options: argparse.Namespace
     with _etcd(home, plan.certs, plan.nodes[0].name) as (address, pid):
         async with grpc.aio.secure_channel(address, credentials) as channel:
             await _print_rows(await _etcd_cases(channel, [pid]), options)
-    print(f"\n{run(['etcd', '--version']).splitlines()[0]}, from {shutil.which('etcd')}. Its batches are calls of `Txn`.")
+    print(f"\n{run(['etcd', '--version']).splitlines()[0]}. Its batches are calls of `Txn`. Origins: {options.origins}.")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -160,6 +162,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=3, help="for each row")
     parser.add_argument("--in-flight", type=int, nargs="*", default=[1, 64], help="numbers of concurrent single calls")
     parser.add_argument("--batches-in-flight", type=int, nargs="*", default=[1, 4], help="numbers of concurrent batches")
+    add_origins(parser)
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:
@@ -170,7 +173,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (BenchError, ClientError, grpc.RpcError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    print(f"\n{options.seconds:g} s for each row; {os.cpu_count()} cores.")
+    versions = f"Python {platform.python_version()}, grpcio {grpc.__version__}"
+    print(f"\n{options.seconds:g} s for each row; {os.cpu_count()} cores, {versions}.")
     return 0
 
 

@@ -77,7 +77,7 @@ def add_juicefs(parser: argparse.ArgumentParser) -> None:
 
 def add_origins(parser: argparse.ArgumentParser) -> None:
     """Add the option that `origins` reads."""
-    parser.add_argument("--origins", default="not stated", metavar="TEXT", help="who built JuiceFS and the other programs")
+    parser.add_argument("--origins", default="not stated", metavar="TEXT", help="who built the other programs")
 
 
 def memory_directory(stack: ExitStack) -> str:
