@@ -61,7 +61,6 @@ class CallSession:
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._has_withdrawals = False  # whether a call was cancelled since the last frame
-        self._is_reviewed = False  # whether the grant was checked since the last frame
         self._is_send_due = False
         self._is_receive_due = False
         self._was_used = True  # whether a call has used the session since the last tick
@@ -71,14 +70,9 @@ class CallSession:
         self._wake()  # the stream may have ended already
 
     def is_usable(self) -> bool:
-        """Whether a new call may use the session. This checks its grant and the grant's directory again.
-
-        The calls that share a frame share this check. They had all arrived before it, so it misses no change that preceded one.
-        """
-        if self._stream.ending is None and not self._is_reviewed:
+        """Whether a new call may use the session. This checks its grant and the grant's directory again."""
+        if self._stream.ending is None:
             self._streams.review(self._session)
-            self._is_reviewed = True
-            self._send_soon()
         return self._stream.ending is None
 
     async def ask(self, request: pb.Request) -> pb.Response:
@@ -127,7 +121,7 @@ class CallSession:
             withdrawn = [request_id for request_id, answer in self._answers.items() if answer.cancelled()]
             frame.withdrawn.extend(withdrawn[: wire.WITHDRAWN_MAX])
         self._unsent, self._unsent_bytes = [], 0
-        self._is_send_due = self._is_reviewed = self._has_withdrawals = False
+        self._is_send_due = self._has_withdrawals = False
         self._streams.take(self._session, self._stream, frame.SerializeToString())
 
     def _wake(self) -> None:
@@ -188,8 +182,7 @@ class CallSessions:
 
     async def get(self, caller: RemoteCaller, volume: str, directory: bytes) -> CallSession:
         """Find or open the caller's session at a directory. Raises AdminError."""
-        # There is one session, whichever nodes the calls come through.
-        key = _Key(caller if caller.relay is None else replace(caller, relay=None), volume, directory)
+        key = _Key(replace(caller, relay=None), volume, directory)  # one session, whichever nodes the calls come through
         if (session := self._sessions.get(key)) is not None and session.is_usable():
             return session
         if key not in self._opening:
