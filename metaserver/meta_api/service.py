@@ -9,7 +9,7 @@ import os
 import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from keelfs.base.paced import paced
@@ -41,6 +41,13 @@ _Handler = Callable[[Any, Any, Any], Awaitable[Any]]
 
 #: The public errno and reason for the errnos that have a special meaning here.
 _SPECIAL_ERRORS: Final = {AT_JUNCTION: (errno.EXDEV, "junction"), receipts.REUSED: (errno.EINVAL, "request-id-reused")}
+
+
+@dataclass(slots=True)
+class _BatchCall(Call):
+    """The call that the requests of a batch share. `sessions` has those that they have been given, by path."""
+
+    sessions: dict[bytes, CallSession] = field(default_factory=dict)
 
 
 def _public(handler: _Handler) -> _Handler:
@@ -211,8 +218,9 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
     @_public
     async def Batch(self, request: api.BatchRequest, call: Call) -> api.BatchResponse:
         require_volume_name(request.volume)
-        answer = functools.partial(self._answer_in_batch, request.volume, replace(call, abort=batches.abort_request))
-        return await batches.run(request.requests, answer)
+        shared = _BatchCall(call.caller, call.grants, call.tenant, batches.abort_request, call.write)
+        shared.require_grants = call.require_grants
+        return await batches.run(request.requests, functools.partial(self._answer_in_batch, request.volume, shared))
 
     async def _answer_in_batch(self, volume: str, call: Call, request: api.AnyRequest) -> api.AnyResponse:
         """Answer one request of a batch with the handler of its call. Raises batches.RequestFailed."""
@@ -259,8 +267,15 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         places = [await self._place(call, volume, inode) if inode else b"/".join(names) for inode, names in locations]
         paths = [components(place) for place in places if place is not None] or [components(_any_directory(call, volume))]
         common_path = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
-        grant = self._resources.policy.mount_grant(call.caller, volume, common_path)
-        return await self._sessions.get(call.caller, volume, grant.path)
+        # A batch checks the grant for each path only once. All its requests have arrived by then, so the check misses no change
+        # that preceded one of them. A later change of the grant ends the session, as it does during a single call.
+        known = call.sessions if isinstance(call, _BatchCall) else {}
+        if (session := known.get(common_path)) is None or session.has_ended:
+            directory = self._resources.policy.mount_grant(call.caller, volume, common_path).path
+            if (session := known.get(directory)) is None or session.has_ended:
+                session = await self._sessions.get(call.caller, volume, directory)
+            known[common_path] = known[directory] = session
+        return session
 
     async def _place(self, call: Call, volume: str, ino: int) -> bytes | None:
         """Return the path of the caller's granted directory that contains an inode, or None if there is no such grant."""

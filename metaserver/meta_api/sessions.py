@@ -69,6 +69,10 @@ class CallSession:
         stream.wake = self._wake
         self._wake()  # the stream may have ended already
 
+    @property
+    def has_ended(self) -> bool:
+        return self._stream.ending is not None
+
     def is_usable(self) -> bool:
         """Whether a new call may use the session. This checks its grant and the grant's directory again."""
         if self._stream.ending is None:

@@ -6,7 +6,7 @@ import asyncio
 import errno
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import grpc
 import pytest
@@ -124,6 +124,26 @@ async def test_a_revocation_stops_the_requests_of_a_batch_that_still_wait(
         holder.thaw()
         assert {response.error.error_number for response in (await call).responses} == {errno.EAGAIN, errno.EACCES}
     assert await meta.names("leased") == []
+
+
+async def test_a_batch_checks_a_grant_once_and_the_next_batch_again(
+    site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = SessionStreams.review
+    await meta.MkDir("team")
+    await meta.MkDir("team/shown")
+    await site.grant("team", path=b"team")
+    await site.grant("team", path=b"team/shown", mode=Mode.READ_ONLY)
+    async with meta_calls(site.client("team")) as team:
+        await team.names("team")
+        await team.names("team/shown")
+        monkeypatch.setattr(SessionStreams, "review", review := create_autospec(SessionStreams.review))
+        review.side_effect = original
+        assert await team.errnos(*creates(8, "team/"), *creates(8, "team/shown/")) == [0] * 8 + [errno.EROFS] * 8
+        assert review.call_count == 2
+        await meta.Rename("team", new_path="former")
+        await meta.MkDir("team")
+        assert await team.errnos(*[{"lookup": {"path": "team/f0"}}] * 2) == [errno.ENOENT] * 2
 
 
 async def test_one_request_id_for_two_changes_of_a_batch_makes_only_one(meta: MetaCalls) -> None:
