@@ -64,8 +64,9 @@ Batches
   and other clients may see some of its changes before the rest. The requests run concurrently and in no particular order, so
   send one that depends on another in a later batch. The responses are in the order of the requests, and return together.
 
-  A batch has at most 128 requests and 256 KiB; a larger one fails as a whole with E2BIG. Its response has at most 4 MiB. A
-  read whose result might not fit any more fails with UNAVAILABLE and the reason "response-full"; send it again.
+  A batch has at most 128 requests and 256 KiB; a larger one fails as a whole with E2BIG, and one with more than 32,768
+  fields with EINVAL. Its response has at most 4 MiB. A read whose result might not fit any more fails with UNAVAILABLE and
+  the reason "response-full"; send it again.
 
   If the call itself fails with UNAVAILABLE, DEADLINE_EXCEEDED or CANCELLED, any of its changes may have taken effect. Single
   requests may also get these codes in a call that succeeds. Either way, send the requests without an outcome again, with the
