@@ -215,7 +215,7 @@ async def test_an_idle_stream_closes_when_its_grant_is_revoked(site, monkeypatch
 @pytest.mark.full
 async def test_concurrent_calls_are_limited_per_identity(site):
     async with admin_connection(site.client("mount")) as call, admin_connection(site.client("operator")) as other:
-        streams = [call.start("Changelog.Watch", **VOL) for _ in range(gate.CALLS_PER_NAME_MAX)]
+        streams = [call.start("Health.Watch") for _ in range(gate.CALLS_PER_NAME_MAX)]
         for stream in streams:
             await stream.read()
         assert (await call("Changelog.Stat")).reason == "too-many-calls"
