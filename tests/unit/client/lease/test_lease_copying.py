@@ -140,7 +140,7 @@ async def fill_cache(mount: Mount) -> None:
     for name in (*range(2 * BULK_FILES), "last"):
         await mount.write(f"cache/{name}", NEW)
     await mount.sync()
-    mount.meta.router.return_leases()
+    mount.meta.router.held.return_all()
 
 
 async def copy(both: Scene, paths: list[str], tool: Callable[[Mount, str], Awaitable[None]] = rsync) -> None:
