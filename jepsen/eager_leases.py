@@ -24,7 +24,7 @@ def lease_after(files: int) -> None:
     """Let this number of files earn a lease, and keep it for 5 to 10 s."""
     from keelfs.client.lease import bulk_work, demand, held_directories
 
-    vars(bulk_work).update(BULK_FILES=files)
+    vars(bulk_work).update(BULK_FILES=files, BRANCH_FILES=min(files, bulk_work.BRANCH_FILES))
     # A busy machine must not make a test lose its lease.
     vars(demand).update(IN_A_ROW_S=60.0)
     vars(held_directories).update(IDLE_S=5.0)

@@ -60,8 +60,9 @@ class Batcher:
         self._sealed: asyncio.Future[None] | None = None  # exists while creates have to wait
         self._all_closed: asyncio.Future[None] | None = None  # exists while other changes of names wait
         self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
-        # For each new file that is still open: the version that its `close` must wait for because it is split, or 0.
+        # For each new file that is still open: the version of its last commit outside its batch, or 0.
         self._late_commits: dict[int, int] = {}
+        self._late_creates: dict[int, int] = {}  # the version of its create, if that is split from the old file's removal
         self._splitting_commit = 0  # the version of the last commit that has sealed a batch while other files were open
         self._inline_in_a_row = 0
         # The names of the latest unlinks, each with the first version of its batch, or 0 if it has none.
@@ -155,8 +156,9 @@ class Batcher:
                 self._restart_timer(batch)
         if kind == "create":
             create = request.create
-            unlinked_in = self._unlinks.pop((create.parent, create.name), batch.first)
-            self._late_commits[create.ino] = 0 if unlinked_in == batch.first else version
+            self._late_commits[create.ino] = 0
+            if self._unlinks.pop((create.parent, create.name), batch.first) != batch.first:
+                self._late_creates[create.ino] = version
         elif kind == "unlink":
             self._unlinks.put((request.unlink.parent, request.unlink.name), batch.first)
         return self.batch
@@ -181,6 +183,8 @@ class Batcher:
             if (answered := self._reached(late_commit)) is not None:
                 return answered
             self.released(ino)
+        elif late_create := self._late_creates.get(ino):
+            return self._reached(late_create)  # the file stays new, because its data may still come
         elif self.batch is not None and self.batch.has_data(ino):
             # A file without data still counts as open, because a shell closes `> f` once before it writes.
             self.released(ino)
@@ -189,6 +193,7 @@ class Batcher:
     def released(self, ino: int) -> None:
         """Stop treating a file as new, so that its batch no longer waits for it."""
         batch = self.batch
+        self._late_creates.pop(ino, None)
         if self._late_commits.pop(ino, None) is None or batch is None:
             return
         batch.open_files.discard(ino)

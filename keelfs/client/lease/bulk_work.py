@@ -6,7 +6,7 @@ for it, even while another program unpacks an archive in the next directory.
 The files may come from any programs, as in a shell loop. A directory's *tree* then consists of the directory and the
 subdirectories that this mount has made below it. Each of its subdirectories begins a *branch*.
 
-If they come from one process, as with rsync, the tree includes the directories that existed before. Jobs may be using those, so
+If they come from one process, as with rsync, its trees include the directories that existed before. Jobs may be using those, so
 the work of other processes there is not bulk work.
 """
 
@@ -25,6 +25,9 @@ from keelfs.core.footprint import LEASED_DEPTH_MAX
 BULK_FILES: Final = 128
 #: One branch counts for at most this many of them. Otherwise bulk work would spread to all directories above it.
 BRANCH_FILES: Final = 32
+#: BRANCH_FILES make a directory one of a process's trees, and a subdirectory counts for at most this many of them. So here too
+#: it takes four branches, and bulk work in fewer does not spread to the checkpoints beside them.
+SUBDIRECTORY_FILES: Final = 8
 #: A program pauses if it takes longer than this to create its next file. Its waits for the mount do not count.
 PAUSE_S: Final = 0.2
 #: For this long after its creation, writing a file is not a pause.
@@ -35,6 +38,7 @@ _LEVELS_MAX: Final = 16
 _TREES_MAX: Final = 20_000
 _NEW_FILES_MAX: Final = 1024
 _PROCESSES_MAX: Final = 1024
+_SHARES_MAX: Final = 1024
 
 
 @dataclass(slots=True, eq=False)
@@ -77,28 +81,47 @@ class _Tree:
 class _Process:
     """The current series of creates by one process.
 
-    `top` is the directory below which it does bulk work, or 0. `others` has the directory of each create in a row that was not
-    bulk work. The tree counts for all but BRANCH_FILES of the files that it takes to widen it, or to resume it after a pause.
+    `shares` has BRANCH_FILES for each of its trees, and what those count for in the directories above. `others` has what its
+    latest files in a row count for outside these trees. So checkpoints do not add up while another thread does bulk work.
     """
 
-    top: int = 0
-    is_paused: bool = False
-    inside: int = 0  # the last directory that was found below `top`
-    bulk_s: float = -math.inf  # when it was last active below `top`
-    others: list[int] = field(default_factory=list)
-    others_s: float = -math.inf  # when it was last active in one of `others`
+    missing: int = 0  # how many more files it takes to begin or resume bulk work
+    shares: Counter[int] = field(default_factory=Counter)
+    others: Counter[int] = field(default_factory=Counter)
+    inside: int | None = None  # the last directory that was found in one of its trees
+    active_s: float = -math.inf
+    others_s: float = -math.inf  # when it was last active outside its trees
+    bulk_s: float = -math.inf  # the time of the last create that was bulk work
 
     def note_request(self, now_s: float) -> None:
+        is_paused = now_s > self.active_s + PAUSE_S
+        if (is_paused and now_s > self.bulk_s + RESUMES_S) or len(self.shares) + len(self.others) > _SHARES_MAX:
+            self.missing, self.shares, self.others, self.inside = BULK_FILES, Counter(), Counter(), None
+        elif is_paused:
+            self.missing = BRANCH_FILES
         if now_s > self.others_s + PAUSE_S:
             self.others.clear()
-        self.is_paused |= now_s > max(self.bulk_s, self.others_s) + PAUSE_S
-        if self.is_paused and not self.others and now_s > self.bulk_s + RESUMES_S:
-            self.top = 0
 
-    def note_active(self, now_s: float, *, is_bulk: bool) -> None:
-        if is_bulk:
-            self.bulk_s = now_s
-        else:
+    def count_outside(self, path: list[int]) -> None:
+        """Count a create outside the process's trees. `path` has its directory and the ancestors."""
+        for level, directory in enumerate(path):
+            self.others[directory] += 1
+            if (share := self.shares[directory] + self.others[directory]) >= BRANCH_FILES:
+                self._add_tree(path[level:])
+            if share > SUBDIRECTORY_FILES:
+                break
+
+    def _add_tree(self, path: list[int]) -> None:
+        self.others.clear()
+        for level, directory in enumerate(path):
+            counts_above = directory in self.shares
+            self.shares[directory] += SUBDIRECTORY_FILES if level else BRANCH_FILES
+            if counts_above:
+                break
+
+    def note_active(self, now_s: float, *, is_inside: bool) -> None:
+        self.active_s = now_s
+        if not is_inside:
             self.others_s = now_s
 
 
@@ -113,14 +136,11 @@ class BulkWork:
         self._parent_of = parent_of
         self._trees: Recent[int, _Tree] = Recent(_TREES_MAX)
         self._last_directory = 0  # of the last create
+        self._last_process: _Process | None = None
         self._threads = ProcessCache()
         self._processes: Recent[int, _Process] = Recent(_PROCESSES_MAX)
-        # With the time of their creation, their process, and whether they were part of its bulk work.
+        # With the time of their creation, their process, and whether they are in one of its trees.
         self._new_files: Recent[int, tuple[_Tree, float, _Process | None, bool]] = Recent(_NEW_FILES_MAX)
-
-    def process(self) -> int:
-        """Return the caller's ID, or 0 if the mount cannot see it."""
-        return self._threads.of(THREAD.get(), self._clock()).pid
 
     def covers(self, directory: int) -> bool:
         """Return whether the caller's changes in a directory are bulk work. Call `note_request` first."""
@@ -132,9 +152,9 @@ class BulkWork:
         return (tree.creates if tree is not None else 0) >= BULK_FILES or self.has_made(directory)
 
     def covers_process(self, directory: int) -> bool:
-        """Return whether a directory is in the tree in which the caller does bulk work."""
-        process = self._processes.get(self.process())
-        return process is not None and self._is_inside(process, directory)
+        """Return whether a directory is in a tree in which the caller does bulk work."""
+        process = self._processes.get(self._caller())
+        return process is not None and not process.missing and self._is_inside(process, directory)
 
     def has_made(self, directory: int) -> bool:
         """Return whether a directory was made by bulk work that is still going on."""
@@ -157,11 +177,16 @@ class BulkWork:
         innermost = filter(None, map(self._trees.peek, (directory, self._last_directory)))
         for tree in {tree for inner in innermost for tree in (inner, *inner.above) if tree.creates >= BULK_FILES}:
             tree.active_s = min(tree.active_s + now_s - recalled_s, now_s)
+        if (process := self._last_process) is not None and not process.missing:
+            process.active_s = min(process.active_s + now_s - recalled_s, now_s)
 
     def note_request(self, directory: int) -> None:
-        """Record that the caller asks for a change of names in a directory, perhaps after a pause."""
+        """Record that the caller asks for a change of names in a directory, perhaps after a pause.
+
+        With 0 as the directory, only the caller's own series is checked for a pause.
+        """
         now_s = self._clock()
-        if (process := self._processes.get(self.process())) is not None:
+        if (process := self._processes.get(self._caller())) is not None:
             process.note_request(now_s)
         if (innermost := self._trees.get(directory)) is None:
             return
@@ -178,56 +203,44 @@ class BulkWork:
         for tree in trees:
             tree.count(branch, now_s)
             branch = tree.ino
-        process, is_bulk = self._count_for_caller(directory, now_s)
+        self._last_process, is_inside = self._count_for_caller(directory, now_s)
         if is_directory:
             self._trees.put(ino, _Tree(ino, trees[:_LEVELS_MAX], made_s=now_s, began_s=now_s))
         else:
-            self._new_files.put(ino, (innermost, now_s, process, is_bulk))
+            self._new_files.put(ino, (innermost, now_s, self._last_process, is_inside))
 
     def note_changed(self, ino: int) -> None:
         """Record that a change of a file's data or attributes has been answered."""
         if (new_file := self._new_files.peek(ino)) is None:
             return
-        (innermost, created_s, process, is_bulk), now_s = new_file, self._clock()
+        (innermost, created_s, process, is_inside), now_s = new_file, self._clock()
         if now_s < created_s + WRITING_S:
             for tree in (innermost, *innermost.above):
                 tree.active_s = now_s
             if process is not None:
-                process.note_active(now_s, is_bulk=is_bulk)
+                process.note_active(now_s, is_inside=is_inside)
+
+    def _caller(self) -> int:
+        """Return the caller's ID, or 0 if the mount cannot see it."""
+        return self._threads.of(THREAD.get(), self._clock()).pid
 
     def _count_for_caller(self, directory: int, now_s: float) -> tuple[_Process | None, bool]:
-        """Count a create for the caller. Return its series, and whether that has made the create bulk work."""
-        if not (pid := self.process()):
+        """Count a create for the caller. Return its series, and whether the directory is in one of its trees."""
+        if not (pid := self._caller()):
             return None, False
         if (process := self._processes.get(pid)) is None:
-            self._processes.put(pid, process := _Process())
-        if not self._is_inside(process, directory):
-            process.others.append(directory)
-            if len(process.others) >= (BRANCH_FILES if process.top else BULK_FILES):
-                process.top, process.inside, process.is_paused = self._top_of(process), 0, False
-                process.others.clear()
-        is_bulk = self._is_inside(process, directory)
-        process.note_active(now_s, is_bulk=is_bulk)
-        return process, is_bulk
-
-    def _top_of(self, process: _Process) -> int:
-        """Return the innermost directory that lacks fewer than BRANCH_FILES of a series' files, or 0 if none is known.
-
-        So a few files elsewhere, such as a checkpoint, do not widen the tree.
-        """
-        files = Counter(process.others)
-        files[process.top] += BULK_FILES - len(process.others)
-        below: Counter[int] = Counter()
-        for directory, count in files.items():
-            for ino in self._path(directory):
-                below[ino] += count
-        tops = [ino for ino, count in below.items() if count > BULK_FILES - BRANCH_FILES]
-        return max(tops, key=lambda ino: len(self._path(ino)), default=0)
+            self._processes.put(pid, process := _Process(BULK_FILES))
+        process.missing = max(process.missing - 1, 0)
+        if not (is_inside := self._is_inside(process, directory)):
+            process.count_outside(self._path(directory))
+        elif not process.missing:
+            process.bulk_s = now_s
+        process.note_active(now_s, is_inside=is_inside)
+        return process, is_inside
 
     def _is_inside(self, process: _Process, directory: int) -> bool:
-        if process.is_paused or not process.top:
-            return False
-        if directory != process.inside and process.top in self._path(directory):
+        shares = process.shares
+        if shares and directory != process.inside and any(shares[ino] >= BRANCH_FILES for ino in self._path(directory)):
             process.inside = directory
         return directory == process.inside
 

@@ -266,9 +266,8 @@ class HeldDirectories:
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         is_for_all = earned_in is not None and self.bulk.covers_all_programs(earned_in)
         is_for_process = earned_in is not None and not is_for_all and self.bulk.covers_process(earned_in)
-        process = self.bulk.process() if is_for_process else 0
         # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
-        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl, process=process)
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl, for_process=is_for_process)
         if not is_for_all and not is_for_process:
             self.state.for_removals.add(lease.ino)
         self._idle_check.set(IDLE_S)

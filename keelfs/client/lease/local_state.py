@@ -158,9 +158,9 @@ class LocalState:
         self.levels: dict[int, int] = {}
         self.idle: set[int] = set()  # directories without bulk work or a removal since the last idle check
         self.for_removals: set[int] = set()  # directories without bulk work, in which only removals may be local
-        # The directories that only the bulk work of one process has earned, each with that process.
-        self.processes: dict[int, int] = {}
-        self.older_files: set[int] = set()  # the files that came with those leases. They may only be renamed or removed locally
+        self.for_process: set[int] = set()  # directories that only the bulk work of one process has earned
+        # The files that came with those leases, or that others have opened for writing. Only their names may change locally.
+        self.older_files: set[int] = set()
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
         self.in_trash: set[int] = set()  # inodes whose lease allows only removals (Lease.in_trash)
@@ -220,13 +220,13 @@ class LocalState:
 
     # --- leases ---
 
-    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool, process: int = 0) -> None:
+    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool, for_process: bool = False) -> None:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes` and `acl` are the volume's settings.
 
-        `process` is the process that has earned the lease, or 0 if it is for all programs.
+        `for_process` means that the lease does not serve all programs.
         """
-        if process:
-            self.processes[lease.ino] = process
+        if for_process:
+            self.for_process.add(lease.ino)
         self._load_records(lease, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
@@ -274,7 +274,7 @@ class LocalState:
                 directory.put_entry(store, parent, name, ino, kind, keys.number_at(key, 9))
                 if keys.inode(ino) in records:
                     self.names[ino] = name
-                    if parent in self.processes:
+                    if parent in self.for_process:
                         self.older_files.add(ino)
                 elif kind == DIRECTORY_TYPE and name != trash.NAME:
                     self.subdirectories[ino] = parent
@@ -301,7 +301,7 @@ class LocalState:
             del self.levels[ino]
             self.idle.discard(ino)
             self.for_removals.discard(ino)
-            self.processes.pop(ino, None)
+            self.for_process.discard(ino)
             self.subdirectories.pop(ino, None)
             if not self.directories:
                 self.owners = None
@@ -356,7 +356,7 @@ class LocalState:
         self.levels.clear()
         self.idle.clear()
         self.for_removals.clear()
-        self.processes.clear()
+        self.for_process.clear()
         self.older_files.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
@@ -398,8 +398,8 @@ class LocalState:
             if type(op) is entry.MkDir:
                 # A new directory is leased from the start, under its parent's limit.
                 self.directories[ino], self.levels[ino] = limit, self.levels[parent] - 1
-                if parent in self.processes:
-                    self.processes[ino] = self.processes[parent]
+                if parent in self.for_process:
+                    self.for_process.add(ino)
         return result
 
     def _begin_run(self) -> None:

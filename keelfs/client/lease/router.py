@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Awaitable, Callable, Sequence
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -124,11 +125,23 @@ class Router:
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
         ino = getattr(message, SUBJECTS[kind])
+        if kind == "open" and message.flags & (os.O_ACCMODE | os.O_TRUNC):
+            self._note_writer(ino)
         answer = self._read_locally(kind, message) if ino in self.state.inodes else None
         answer = answer or self.journal.after(self._required_version(ino, request), partial(self._ask, request, tick))
         if kind == "reserve_quota" and request.reserve_quota.renews:
             self.held.report_after(answer)
         return answer
+
+    def _note_writer(self, ino: int) -> None:
+        """Stop writing a file back if another process has made it in bulk work. Its commits will not show who has written."""
+        state = self.state
+        if (
+            state.for_process
+            and ino in state.inodes
+            and self._is_other_work(ancestors.parents_of(state.store, state.inode(ino)))
+        ):
+            state.older_files.add(ino)
 
     def _required_version(self, ino: int, request: pb.Request) -> int:
         """Return the version up to which the service must have the journal before it can answer a read of this inode.
@@ -226,8 +239,8 @@ class Router:
         message, fields = getattr(request, kind), footprint.FIELDS[kind]
         for field in fields.parents:
             # In a rotation, programs wait for other mounts. It ends by itself when they pause.
-            if (directory := getattr(message, field)) != self.held.rotation.directory:
-                self.held.bulk.note_request(directory)
+            directory = getattr(message, field)
+            self.held.bulk.note_request(0 if directory == self.held.rotation.directory else directory)
         if kind == "unlink":
             self.journal.batcher.note_unlink(message.parent, message.name)
         answer = self._route(request)
@@ -321,8 +334,10 @@ class Router:
             return None
         if (state.in_trash or state.for_removals) and kind not in REMOVALS and any(map(state.allows_only_removals, named)):
             return None
-        if state.processes and kind not in REMOVALS and self._is_other_work(kind, named):
-            return None
+        if (state.for_process or state.older_files) and kind not in REMOVALS:
+            directories = named[: len(footprint.FIELDS[kind].parents)]
+            if self._is_other_work(directories) if directories else named[0] in state.older_files:
+                return None
         # Only the service knows whether a partial directory is empty.
         if subdirectories and not state.partial.unloaded.keys().isdisjoint(subdirectories):
             return None
@@ -342,15 +357,12 @@ class Router:
         # change that has already succeeded here.
         return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
 
-    def _is_other_work(self, kind: str, named: list[int]) -> bool:
-        """Return whether a change uses a lease that a process has earned, without being part of its bulk work.
+    def _is_other_work(self, directories: Iterable[int]) -> bool:
+        """Return whether the caller would use a lease that a process has earned, without doing bulk work there.
 
         The directory may be that of a job, whose files and logs must not be written back.
         """
-        if not (directories := named[: len(footprint.FIELDS[kind].parents)]):
-            return named[0] in self.state.older_files
-        bulk, processes = self.held.bulk, self.state.processes
-        return any(ino in processes and processes[ino] != bulk.process() and not bulk.covers(ino) for ino in directories)
+        return any(ino in self.state.for_process and not self.held.bulk.covers(ino) for ino in directories)
 
     def _is_limited(self, ino: int) -> bool:
         state = self.state

@@ -169,7 +169,38 @@ def one_process(mount: Mount) -> Iterator[Mount]:
 def test_one_process_does_bulk_work_in_existing_directories(one_process: Mount) -> None:
     packages = [one_process.existing(TOP) for _ in range(3)]
     directories = [one_process.fill(one_process.existing(package), 16) for package in packages for _ in range(10)]
-    assert one_process.bulk == {*directories[8:10], *directories[12:]}  # 32 more files widen the tree to all packages
+    # The first package has earned a tree by the time of the 128th file. Each further one does so with its fourth directory.
+    assert one_process.bulk == {*directories[8:10], *directories[13:20], *directories[23:]}
+
+
+@pytest.mark.parametrize(("caches", "is_bulk"), [(2, False), (3, False), (4, True)])
+@pytest.mark.parametrize("files_in_a_row", [1, 100])
+def test_a_process_that_fills_a_few_directories_does_no_bulk_work_beside_them(
+    one_process: Mount, caches: int, is_bulk: bool, files_in_a_row: int
+) -> None:
+    """Regression: two caches made their common parent the tree, so the trainer's checkpoints were written back."""
+    directories = [one_process.existing(TOP) for _ in range(caches)]
+    for _ in range(5):
+        for directory in directories * (100 // files_in_a_row):
+            one_process.fill(directory, files_in_a_row)
+        checkpoint = one_process.fill(one_process.existing(TOP), 7)
+    assert one_process.bulk.issuperset(directories)
+    assert (checkpoint in one_process.bulk) == is_bulk
+
+
+@pytest.mark.parametrize(("files", "pause_s", "is_bulk"), [(128, 0.1, True), (128, 0.25, False), (127, 0.1, False)])
+def test_the_write_back_for_a_recall_does_not_interrupt_a_process(
+    one_process: Mount, files: int, pause_s: float, is_bulk: bool
+) -> None:
+    """Regression: after a slow write-back for `du` on another mount, rsync had to earn its tree again."""
+    for _ in range(files):
+        directory = one_process.fill(one_process.existing(TOP), 1)
+    recalled_s = one_process.now_s
+    one_process.now_s += 0.9
+    one_process.demand.bulk.note_written_back(directory, recalled_s)
+    one_process.now_s += pause_s
+    one_process.fill(one_process.existing(TOP), 2)
+    assert bool(one_process.bulk) == is_bulk
 
 
 def test_processes_do_not_add_up_in_existing_directories(one_process: Mount) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -45,7 +46,8 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
     monkeypatch.setattr(bulk_work, "BULK_FILES", 1000)
-    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES // 4)
+    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES - 2)
+    monkeypatch.setattr(bulk_work, "SUBDIRECTORY_FILES", BULK_FILES // 2)
     async with scene(tmp_path) as mounts:
         for path in ("tree", *DIRECTORIES):
             await mounts.one.mkdir(path)
@@ -229,6 +231,55 @@ async def test_an_older_file_that_is_changed_in_place_is_not_written_back(both: 
         await close(both.one.fs, ino, fh)
     assert size_at_server(both, REST[1]) == size
     assert await both.one.holds(DIRECTORIES[2])
+
+
+@pytest.mark.parametrize(("flags", "size"), [(os.O_APPEND, len(NEW + OLD)), (os.O_TRUNC, len(OLD))])
+async def test_what_a_job_writes_into_a_file_that_was_just_copied_is_not_written_back(
+    both: Scene, flags: int, size: int
+) -> None:
+    await copy(both, [*FIRST, REST[0]])
+    ino = await both.one.ino(REST[0])
+    with process(JOB):
+        fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
+    await write(both.one.fs, ino, fh, len(NEW) * (flags == os.O_APPEND), OLD[:-1])
+    await close(both.one.fs, ino, fh)
+    assert size_at_server(both, REST[0]) == size - 1
+
+
+@pytest.mark.parametrize("is_rotating", [False, True])
+async def test_a_checkpoint_after_the_bulk_work_of_its_process_is_not_written_back(both: Scene, is_rotating: bool) -> None:
+    """Regression: the process kept using its leases after its pause, also for new directories."""
+    await copy(both, [*FIRST, REST[0]])
+    held = both.one.meta.router.held
+    held.bulk._clock = lambda: time.monotonic() + 2 * bulk_work.PAUSE_S
+    held.rotation.directory = await both.one.ino(DIRECTORIES[2]) if is_rotating else 0
+    with process(TOOL):
+        await both.one.write(f"{DIRECTORIES[2]}/model", OLD)
+    assert size_at_server(both, f"{DIRECTORIES[2]}/model") == len(OLD)
+
+
+async def test_a_reader_on_another_mount_costs_a_copy_one_upload_for_each_look(both: Scene) -> None:
+    await copy(both, FIRST)
+    await both.one.sync()
+    async with counting(both) as counts:
+        for directory in DIRECTORIES[2:]:
+            await copy(both, paths := [path for path in REST if path.startswith(directory)])
+            assert {(await both.two.find(path)).fields.size for path in paths} == {len(NEW)}
+    assert counts == {"acquire_lease": LEASES, "run": LEASES, "uploads": LEASES}
+
+
+async def test_a_replacing_file_that_a_shell_closes_before_it_writes_is_whole_after_a_crash(both: Scene) -> None:
+    """Regression: after two closes without data, the last close no longer waited for the commit."""
+    await copy(both, [*FIRST, REST[0]], tar)
+    with process(TOOL):
+        await both.one.unlink(REST[1])
+        await both.one.sync()
+        ino, fh = await create(both.one, REST[1])
+        for _ in range(2):
+            await answer(both.one.fs.locks.flush(ino, fh, 0))
+        await write(both.one.fs, ino, fh, 0, NEW)
+        await close(both.one.fs, ino, fh)
+    assert size_at_server(both, REST[1]) == len(NEW)
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
