@@ -80,7 +80,6 @@ class DirCache:
         self.pinned.pop(ino, None)
         for directory in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
             directory.forget()
-            directory.credit.position = 0  # the entries that were prefetched for a sequential reader are gone too
 
     def window(self, ino: int, base: int) -> CachedDirectory:
         """Create a separate listing for one reader. It begins after the cookie `base`."""

@@ -74,12 +74,9 @@ class TreeRemoval:
         if not is_awaited:
             return self._choose(ino, ENTRIES_MAX)
         self._credit = min(self._directories, AHEAD_MAX)
-        below = self._choose(ino, ENTRIES_MAX)
-        if self.is_pruning(state.inode(parent).parent):
-            return below | self._choose(parent, ENTRIES_MAX)
         is_empty = ino not in state.partial.unloaded and not state.store.oldest(keys.listings(ino), 1)
         was_empty = is_empty and self._parents.peek(ino) is None
-        return self._choose(parent, 0) if was_empty else below
+        return self._choose(parent, 0) if was_empty else self._choose(ino, ENTRIES_MAX)
 
     def _choose(self, directory: int, entries_max: int) -> dict[int, int]:
         """Spend credit on a directory's first subdirectories that have no lease."""
