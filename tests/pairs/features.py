@@ -106,6 +106,19 @@ def runs(place: Place) -> Check:
     return check
 
 
+def copies_over_a_tree(place: Place) -> Check:
+    """One process replaces the files in existing directories, under leases that serve only that process."""
+    bursts.make_tree(place.here / "tree", 6)
+
+    def check(place: Place) -> None:
+        bursts.copy_over(tree := place.stage.for_processes / place.name / "tree", data := os.urandom(4500))
+        local_view = comparable_tree(tree)  # before the other mount recalls the leases
+        bursts.require_copy(place.there / "tree", data)
+        assert comparable_tree(place.there / "tree") == local_view
+
+    return check
+
+
 def removed_trees(place: Place) -> Check:
     """The first mount removes directories under leases that it has requested ahead. The other mount uses those that remain."""
 
@@ -972,6 +985,7 @@ def assert_quota_refuses_growth(place: Place, path: Path) -> None:
 FEATURES: Final[tuple[Feature, ...]] = (
     leases,
     runs,
+    copies_over_a_tree,
     removed_trees,
     packs,
     spilled_data,

@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Final
 
 from tests.kit.real.file_calls import KEEP_SIZE, fallocate
+from tests.kit.syscalls import copy_file_range
+
+_COPIED_NAMES: Final = ("renamed", "unpacked", "copied")
 
 
 def fill(directory: Path, data: bytes) -> None:
@@ -40,6 +44,33 @@ def require_result(directory: Path, data: bytes) -> None:
     assert (sorted(os.listdir(directory)), sorted(os.listdir(below))) == (["below", "file"], ["empty", "link", "small"])
     assert [path.read_bytes() for path in (directory / "file", below / "link", below / "empty")] == [data, data[:100], b""]
     assert (below / "small").stat().st_mode & 0o777 == 0o640
+
+
+def make_tree(top: Path, directories: int) -> None:
+    """Make small directories, of which none has enough files to earn a lease by itself."""
+    for number in range(directories):
+        (top / str(number)).mkdir(parents=True)
+        for name in _COPIED_NAMES:
+            (top / str(number) / name).write_bytes(b"old")
+
+
+def copy_over(top: Path, data: bytes) -> None:
+    """Replace the files of `make_tree` as rclone, tar and uv do. Each file of uv is a copy of the one before it."""
+    for directory in sorted(top.iterdir()):
+        renamed, unpacked, copied = (directory / name for name in _COPIED_NAMES)
+        _write(temporary := directory / "partial", data)
+        temporary.rename(renamed)
+        unpacked.unlink()
+        _write(unpacked, data)
+        with unpacked.open("rb") as source, temporary.open("xb") as target:
+            assert copy_file_range(source.fileno(), target.fileno(), len(data)) == len(data)
+        temporary.rename(copied)
+
+
+def require_copy(top: Path, data: bytes) -> None:
+    """Assert that the tree has exactly what `copy_over` creates from `data`."""
+    for directory in top.iterdir():
+        assert {path.name: path.read_bytes() for path in directory.iterdir()} == dict.fromkeys(_COPIED_NAMES, data)
 
 
 def _make_below(directory: Path, data: bytes) -> None:

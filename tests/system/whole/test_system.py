@@ -52,6 +52,14 @@ def test_clones_out_of_restricted_directories_agree_with_the_model(home: Path) -
 
 
 @pytest.mark.full
+def test_copies_over_existing_trees_agree_with_the_model(home: Path) -> None:
+    """With this seed, leases come and go."""
+    changes = [files.copy_over_tree, files.append, files.link, files.chmod, files.set_acl, files.copy_over_tree] * 8
+    (run := Run(home, seed=2, watches_backups=False)).play(in_order(*[files.make_tree] * 3, *changes))
+    assert run.used["copy_over_tree"]
+
+
+@pytest.mark.full
 def test_each_slow_backup_action_agrees_with_the_model(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))

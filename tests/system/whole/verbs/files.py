@@ -224,6 +224,18 @@ def burst(step: Step) -> None:
 
 
 @verb(Kind.FILES, weight=2)
+def make_tree(step: Step) -> None:
+    step.call(bursts.make_tree, step.parent() / f"tree{step.number}", 3)
+
+
+@verb(Kind.FILES, weight=6)
+def copy_over_tree(step: Step) -> None:
+    """Replace the files of a tree. In the runs in which leases come and go, this earns leases that serve only one process."""
+    top = step.pick(step.model.below(step.areas, lambda entry: entry.name.startswith("tree")))
+    step.call(bursts.copy_over, top, step.data(step.rng.randint(1, step.pick(SIZES[:3]))))
+
+
+@verb(Kind.FILES, weight=2)
 def edit_while_listing(step: Step) -> None:
     """Replace files while their directory is being listed. Local file systems may repeat a name, so repeats are ignored."""
 

@@ -124,7 +124,7 @@ async def tar(mount: Mount, path: str) -> None:
 
 async def uv(mount: Mount, path: str) -> None:
     """With `--link-mode=copy`."""
-    fs, source = mount.fs, await mount.ino("cache/last")
+    fs, source = mount.fs, await mount.ino(f"cache/source{PATHS.index(path)}")
     ino, first_fh = await create(mount, f"{path}.tmp", os.O_RDWR | os.O_EXCL)
     source_fh = (await fs.io.open(source, os.O_RDONLY, USER)).fh
     fh = (await fs.io.open(ino, os.O_WRONLY | os.O_TRUNC, USER)).fh
@@ -137,10 +137,10 @@ async def uv(mount: Mount, path: str) -> None:
 
 
 async def fill_cache(mount: Mount) -> None:
-    """Leave `cache/last` in a pack, and without a lease."""
+    """Leave the sources in a pack, and without a lease."""
     await mount.mkdir("cache")
-    for name in (*range(2 * BULK_FILES), "last"):
-        await mount.write(f"cache/{name}", NEW)
+    for number in range(-2 * BULK_FILES, len(PATHS)):  # the first ones earn the lease
+        await mount.write(f"cache/source{number}", NEW)
     await mount.sync()
     mount.meta.router.held.return_all()
 
@@ -157,7 +157,8 @@ def size_at_server(both: Scene, path: str) -> int:
 
 @pytest.mark.parametrize("tool", [rsync, rclone, tar, uv])
 async def test_replacing_a_tree_takes_one_request_for_each_directory(both: Scene, tool: Any) -> None:
-    await fill_cache(both.one)
+    if tool is uv:
+        await fill_cache(both.one)
     await copy(both, FIRST, tool)
     await both.one.sync()
     async with counting(both) as counts:
@@ -225,6 +226,7 @@ async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_dir
 async def test_an_older_file_that_is_changed_in_place_is_not_written_back(both: Scene, who: int, flags: int, size: int) -> None:
     await copy(both, [*FIRST, REST[0]])
     ino = await both.one.ino(REST[1])
+    assert not both.one.meta.write_back_bytes(ino)
     with process(who):
         fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
         await write(both.one.fs, ino, fh, 0, NEW)

@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -116,11 +117,28 @@ async def test_the_first_removal_in_a_subtree_pays_for_the_rest(both: Scene, mon
     assert not both.at_server("top")
 
 
+async def test_each_directory_of_a_tree_is_leased_at_its_first_removal(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demand, "TREE_DIRECTORIES", 0)
+    await make(both, both.two, ["top", *EMPTY[:5], "top/full", "top/full/f"])
+    await rmdir(both.one, *EMPTY[:5])
+    trips = count_round_trips(both.one, monkeypatch)
+    await rm_r(both.one, "top/full")
+    assert not {"unlink", "rmdir"}.intersection(trips)
+
+
 async def test_siblings_with_entries_are_not_leased(both: Scene) -> None:
     kept = ["top/job", "top/job/out"]
     await make(both, both.two, ["top", *kept, *EMPTY])
     await rmdir(both.one, *EMPTY[:-1])
     assert await leased(both, [*kept, EMPTY[-1]]) == [EMPTY[-1]]
+
+
+async def test_a_directory_that_another_mount_is_changing_is_not_leased(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demand, "QUIET_S", 3600)
+    await make(both, both.two, ["top", *EMPTY])
+    both.one.meta.router.held.demand.changed_elsewhere(await both.one.ino(EMPTY[-1]))
+    await rmdir(both.one, *EMPTY[:-2])
+    assert await leased(both, EMPTY[-2:]) == [EMPTY[-2]]
 
 
 async def test_removing_old_checkpoints_leases_nothing_in_the_others(both: Scene) -> None:
@@ -137,8 +155,9 @@ async def test_removing_old_checkpoints_leases_nothing_in_the_others(both: Scene
 
 async def test_a_file_in_a_directory_that_was_leased_ahead_is_not_written_back(both: Scene) -> None:
     await make(both, both.one, ["top", *EMPTY])
-    await rmdir(both.one, *EMPTY[:-1])
-    assert await leased(both, EMPTY[-1:])
+    with mock.patch.object(bulk_work, "BULK_FILES", 0):  # not even if the directory has seen bulk work
+        await rmdir(both.one, *EMPTY[:-1])
+        assert await leased(both, EMPTY[-1:])
     await both.one.write(f"{EMPTY[-1]}/model", b"weights")
     assert both.at_server(EMPTY[-1]) == [b"model"]
 
