@@ -124,7 +124,7 @@ async def tar(mount: Mount, path: str) -> None:
 
 async def uv(mount: Mount, path: str) -> None:
     """With `--link-mode=copy`."""
-    fs, source = mount.fs, await mount.ino(f"cache/source{PATHS.index(path)}")
+    fs, source = mount.fs, await mount.ino("cache/last")
     ino, first_fh = await create(mount, f"{path}.tmp", os.O_RDWR | os.O_EXCL)
     source_fh = (await fs.io.open(source, os.O_RDONLY, USER)).fh
     fh = (await fs.io.open(ino, os.O_WRONLY | os.O_TRUNC, USER)).fh
@@ -137,10 +137,10 @@ async def uv(mount: Mount, path: str) -> None:
 
 
 async def fill_cache(mount: Mount) -> None:
-    """Leave the sources in a pack, and without a lease."""
+    """Leave `cache/last` in a pack, and without a lease."""
     await mount.mkdir("cache")
-    for number in range(-2 * BULK_FILES, len(PATHS)):  # the first ones earn the lease
-        await mount.write(f"cache/source{number}", NEW)
+    for name in (*range(2 * BULK_FILES), "last"):
+        await mount.write(f"cache/{name}", NEW)
     await mount.sync()
     mount.meta.router.held.return_all()
 
@@ -181,6 +181,14 @@ async def test_the_open_of_a_replaced_file_waits_for_the_rename(both: Scene) -> 
     with pytest.raises(FsError):
         await both.one.fs.io.open(old, os.O_WRONLY, USER)
     assert size_at_server(both, REST[0]) == len(NEW)
+
+
+async def test_the_open_of_another_file_does_not_wait_for_the_rename(both: Scene) -> None:
+    other = await both.one.ino(REST[-1])
+    await copy(both, [*FIRST, REST[0]])
+    await both.one.meta.read(pb.Request(open=pb.Open(ino=other)))
+    await both.one.meta.read(pb.Request(read_slices=pb.ReadSlices(ino=other)))
+    assert size_at_server(both, REST[0]) == len(OLD)
 
 
 async def test_links_to_files_without_a_lease_ask_for_none(both: Scene) -> None:
