@@ -125,7 +125,7 @@ class Router:
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
         ino = getattr(message, SUBJECTS[kind])
-        if kind == "open" and message.flags & (os.O_ACCMODE | os.O_TRUNC):
+        if kind == "open" and request.open.flags & (os.O_ACCMODE | os.O_TRUNC):
             self._note_writer(ino)
         answer = self._read_locally(kind, message) if ino in self.state.inodes else None
         answer = answer or self.journal.after(self._required_version(ino, request), partial(self._ask, request, tick))

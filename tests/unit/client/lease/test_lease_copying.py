@@ -187,7 +187,7 @@ async def test_the_open_of_another_file_does_not_wait_for_the_rename(both: Scene
     other = await both.one.ino(REST[-1])
     await copy(both, [*FIRST, REST[0]])
     await both.one.meta.read(pb.Request(open=pb.Open(ino=other)))
-    await both.one.meta.read(pb.Request(read_slices=pb.ReadSlices(ino=other)))
+    await both.one.meta.read(pb.Request(read_slices=pb.ReadSlices(ino=other, chunks=1)))
     assert size_at_server(both, REST[0]) == len(OLD)
 
 
