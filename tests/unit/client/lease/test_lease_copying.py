@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -45,7 +46,8 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
     monkeypatch.setattr(bulk_work, "BULK_FILES", 1000)
-    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES // 4)
+    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES - 2)
+    monkeypatch.setattr(bulk_work, "SUBDIRECTORY_FILES", BULK_FILES // 2)
     async with scene(tmp_path) as mounts:
         for path in ("tree", *DIRECTORIES):
             await mounts.one.mkdir(path)
@@ -140,7 +142,7 @@ async def fill_cache(mount: Mount) -> None:
     for name in (*range(2 * BULK_FILES), "last"):
         await mount.write(f"cache/{name}", NEW)
     await mount.sync()
-    mount.meta.router.return_leases()
+    mount.meta.router.held.return_all()
 
 
 async def copy(both: Scene, paths: list[str], tool: Callable[[Mount, str], Awaitable[None]] = rsync) -> None:
@@ -155,7 +157,8 @@ def size_at_server(both: Scene, path: str) -> int:
 
 @pytest.mark.parametrize("tool", [rsync, rclone, tar, uv])
 async def test_replacing_a_tree_takes_one_request_for_each_directory(both: Scene, tool: Any) -> None:
-    await fill_cache(both.one)
+    if tool is uv:
+        await fill_cache(both.one)
     await copy(both, FIRST, tool)
     await both.one.sync()
     async with counting(both) as counts:
@@ -178,6 +181,14 @@ async def test_the_open_of_a_replaced_file_waits_for_the_rename(both: Scene) -> 
     with pytest.raises(FsError):
         await both.one.fs.io.open(old, os.O_WRONLY, USER)
     assert size_at_server(both, REST[0]) == len(NEW)
+
+
+async def test_the_open_of_another_file_does_not_wait_for_the_rename(both: Scene) -> None:
+    other = await both.one.ino(REST[-1])
+    await copy(both, [*FIRST, REST[0]])
+    await both.one.meta.read(pb.Request(open=pb.Open(ino=other)))
+    await both.one.meta.read(pb.Request(read_slices=pb.ReadSlices(ino=other, chunks=1)))
+    assert size_at_server(both, REST[0]) == len(OLD)
 
 
 async def test_links_to_files_without_a_lease_ask_for_none(both: Scene) -> None:
@@ -223,12 +234,62 @@ async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_dir
 async def test_an_older_file_that_is_changed_in_place_is_not_written_back(both: Scene, who: int, flags: int, size: int) -> None:
     await copy(both, [*FIRST, REST[0]])
     ino = await both.one.ino(REST[1])
+    assert not both.one.meta.write_back_bytes(ino)
     with process(who):
         fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
         await write(both.one.fs, ino, fh, 0, NEW)
         await close(both.one.fs, ino, fh)
     assert size_at_server(both, REST[1]) == size
     assert await both.one.holds(DIRECTORIES[2])
+
+
+@pytest.mark.parametrize(("flags", "size"), [(os.O_APPEND, len(NEW + OLD)), (os.O_TRUNC, len(OLD))])
+async def test_what_a_job_writes_into_a_file_that_was_just_copied_is_not_written_back(
+    both: Scene, flags: int, size: int
+) -> None:
+    await copy(both, [*FIRST, REST[0]])
+    ino = await both.one.ino(REST[0])
+    with process(JOB):
+        fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
+    await write(both.one.fs, ino, fh, len(NEW) * (flags == os.O_APPEND), OLD[:-1])
+    await close(both.one.fs, ino, fh)
+    assert size_at_server(both, REST[0]) == size - 1
+
+
+@pytest.mark.parametrize("is_rotating", [False, True])
+async def test_a_checkpoint_after_the_bulk_work_of_its_process_is_not_written_back(both: Scene, is_rotating: bool) -> None:
+    """Regression: the process kept using its leases after its pause, also for new directories."""
+    await copy(both, [*FIRST, REST[0]])
+    held = both.one.meta.router.held
+    held.bulk._clock = lambda: time.monotonic() + 2 * bulk_work.PAUSE_S
+    held.rotation.directory = await both.one.ino(DIRECTORIES[2]) if is_rotating else 0
+    with process(TOOL):
+        await both.one.write(f"{DIRECTORIES[2]}/model", OLD)
+    assert size_at_server(both, f"{DIRECTORIES[2]}/model") == len(OLD)
+
+
+async def test_a_reader_on_another_mount_costs_a_copy_one_upload_for_each_look(both: Scene) -> None:
+    await copy(both, FIRST)
+    await both.one.sync()
+    async with counting(both) as counts:
+        for directory in DIRECTORIES[2:]:
+            await copy(both, paths := [path for path in REST if path.startswith(directory)])
+            assert {(await both.two.find(path)).fields.size for path in paths} == {len(NEW)}
+    assert counts == {"acquire_lease": LEASES, "run": LEASES, "uploads": LEASES}
+
+
+async def test_a_replacing_file_that_a_shell_closes_before_it_writes_is_whole_after_a_crash(both: Scene) -> None:
+    """Regression: after two closes without data, the last close no longer waited for the commit."""
+    await copy(both, [*FIRST, REST[0]], tar)
+    with process(TOOL):
+        await both.one.unlink(REST[1])
+        await both.one.sync()
+        ino, fh = await create(both.one, REST[1])
+        for _ in range(2):
+            await answer(both.one.fs.locks.flush(ino, fh, 0))
+        await write(both.one.fs, ino, fh, 0, NEW)
+        await close(both.one.fs, ino, fh)
+    assert size_at_server(both, REST[1]) == len(NEW)
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
