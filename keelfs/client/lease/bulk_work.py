@@ -7,7 +7,8 @@ The files may come from any programs, as in a shell loop. A directory's *tree* t
 subdirectories that this mount has made below it. Each of its subdirectories begins a *branch*.
 
 If they come from one process, as with rsync, its trees include the directories that existed before. Jobs may be using those, so
-the work of other processes there is not bulk work.
+the work of other processes there is not bulk work. Neither is that of a thread with few of the files: a job may save a
+checkpoint while another of its threads copies a tree.
 """
 
 from __future__ import annotations
@@ -34,6 +35,11 @@ PAUSE_S: Final = 0.2
 WRITING_S: Final = 1.0
 #: Bulk work that goes on within this time, as after a hiccup of a busy machine, still has its tree.
 RESUMES_S: Final = 1.0
+#: A thread takes part in its process's bulk work once it has created this part of BRANCH_FILES, and of the busiest thread's
+#: files. The threads of a pool, as in rclone, have similar numbers, although each may be idle for seconds.
+THREAD_PART: Final = 0.25
+#: The threads' numbers are halved whenever their process has created this many files, so that old work fades.
+_HALVING_FILES: Final = 512
 _LEVELS_MAX: Final = 16
 _TREES_MAX: Final = 20_000
 _NEW_FILES_MAX: Final = 1024
@@ -92,15 +98,29 @@ class _Process:
     active_s: float = -math.inf
     others_s: float = -math.inf  # when it was last active outside its trees
     bulk_s: float = -math.inf  # the time of the last create that was bulk work
+    creates: int = 0
+    by_thread: dict[int, int] = field(default_factory=dict)
 
     def note_request(self, now_s: float) -> None:
         is_paused = now_s > self.active_s + PAUSE_S
         if (is_paused and now_s > self.bulk_s + RESUMES_S) or len(self.shares) + len(self.others) > _SHARES_MAX:
             self.missing, self.shares, self.others, self.inside = BULK_FILES, Counter(), Counter(), None
+            self.by_thread.clear()
         elif is_paused:
             self.missing = BRANCH_FILES
         if now_s > self.others_s + PAUSE_S:
             self.others.clear()
+
+    def count(self, thread: int) -> None:
+        self.missing = max(self.missing - 1, 0)
+        self.creates += 1
+        if not self.creates % _HALVING_FILES:
+            self.by_thread = {other: files // 2 for other, files in self.by_thread.items() if files > 1}
+        self.by_thread[thread] = self.by_thread.get(thread, 0) + 1
+
+    def is_at_work(self, thread: int) -> bool:
+        """Return whether the process does bulk work, and a thread takes part in it."""
+        return not self.missing and self.by_thread.get(thread, 0) >= THREAD_PART * max((BRANCH_FILES, *self.by_thread.values()))
 
     def count_outside(self, path: list[int]) -> None:
         """Count a create outside the process's trees. `path` has its directory and the ancestors."""
@@ -154,7 +174,7 @@ class BulkWork:
     def covers_process(self, directory: int) -> bool:
         """Return whether a directory is in a tree in which the caller does bulk work."""
         process = self._processes.get(self._caller())
-        return process is not None and not process.missing and self._is_inside(process, directory)
+        return process is not None and process.is_at_work(THREAD.get()) and self._is_inside(process, directory)
 
     def has_made(self, directory: int) -> bool:
         """Return whether a directory was made by bulk work that is still going on."""
@@ -230,7 +250,7 @@ class BulkWork:
             return None, False
         if (process := self._processes.get(pid)) is None:
             self._processes.put(pid, process := _Process(BULK_FILES))
-        process.missing = max(process.missing - 1, 0)
+        process.count(THREAD.get())
         if not (is_inside := self._is_inside(process, directory)):
             process.count_outside(self._path(directory))
         elif not process.missing:

@@ -219,6 +219,39 @@ def test_a_checkpoint_is_not_part_of_the_bulk_work_of_another_thread(one_process
     assert checkpoints not in one_process.bulk
 
 
+@pytest.fixture
+def threads(one_process: Mount, monkeypatch: pytest.MonkeyPatch) -> Mount:
+    """All threads belong to one process."""
+    monkeypatch.setattr(bulk_work.BulkWork, "_caller", lambda self: PROCESS)
+    return one_process
+
+
+@pytest.mark.parametrize("pool", [1, 8, 32])
+def test_a_checkpoint_inside_the_tree_that_other_threads_copy_is_not_bulk_work(threads: Mount, pool: int) -> None:
+    checkpoints, workers = threads.existing(TOP), itertools.cycle(range(pool))
+    copied = [threads.existing(TOP) for _ in range(1000)]
+    for number, directory in enumerate(copied, 1):
+        for worker in itertools.islice(workers, 10):
+            THREAD.set(PROCESS + 1 + worker)
+            threads.create(directory)
+        if not number % 100:
+            THREAD.set(PROCESS)
+            threads.fill(checkpoints, 4)
+    assert checkpoints not in threads.bulk
+    assert threads.bulk >= {*copied[26:]}
+
+
+def test_a_thread_s_earlier_bulk_work_does_not_count_after_a_pause(threads: Mount) -> None:
+    checkpoints = threads.existing(TOP)
+    for thread in (PROCESS, PROCESS + 1):
+        THREAD.set(thread)
+        threads.now_s += 2
+        for _ in range(20):
+            threads.fill(threads.existing(TOP), 10)
+    THREAD.set(PROCESS)
+    assert threads.fill(checkpoints, 4) not in threads.bulk
+
+
 @pytest.mark.parametrize(("pause_s", "files"), [(0.3, 32), (2, 128)])
 def test_a_process_earns_its_tree_again_after_a_pause(one_process: Mount, pause_s: float, files: int) -> None:
     for _ in range(20):

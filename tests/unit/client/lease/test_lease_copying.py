@@ -208,6 +208,19 @@ async def test_the_shards_of_a_job_in_the_same_tree_are_not_written_back(both: S
             assert size_at_server(both, f"{directory}/{rank}.shard") == len(OLD)
 
 
+@pytest.mark.parametrize("directory", [DIRECTORIES[2], DIRECTORIES[-1]])
+async def test_a_checkpoint_is_not_written_back_while_another_thread_of_its_process_copies(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, directory: str
+) -> None:
+    monkeypatch.setattr(bulk_work.BulkWork, "_caller", lambda self: TOOL)
+    await copy(both, [*FIRST, REST[0]])
+    assert await both.one.holds(DIRECTORIES[2])
+    with process(JOB):
+        await both.one.write(f"{directory}/tmp", OLD)
+        await both.one.rename(f"{directory}/tmp", f"{directory}/checkpoint")
+    assert size_at_server(both, f"{directory}/checkpoint") == len(OLD)
+
+
 async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_directory(both: Scene) -> None:
     with process(JOB):
         ino, fh = await create(both.one, f"{DIRECTORIES[2]}/shard.tmp")
