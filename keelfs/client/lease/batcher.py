@@ -17,10 +17,12 @@ batch, because a crash between the two would leave neither file.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.processes import THREAD
 from keelfs.client.lease.batch import Batch, begins_batch
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.session.sender import WRITE_BACK_S
@@ -33,8 +35,10 @@ GROW_S: Final = 0.2
 #: After this many inline files in a row, new files count as a *burst*. Any other commit ends the burst, and so does sealing a
 #: batch early.
 BURST_FILES: Final = 64
-#: A create replaces a file if it has the name of one of this many latest unlinks, which may be those of several threads.
+#: A create replaces a file if it has the name of one of this many latest unlinks of some thread. Each thread has its own,
+#: because other programs may remove any number of files while the create waits.
 _UNLINKS_MAX: Final = 8
+_THREADS_MAX: Final = 128
 
 
 class Batcher:
@@ -66,12 +70,18 @@ class Batcher:
         self._splitting_commit = 0  # the version of the last commit that has sealed a batch while other files were open
         self._inline_in_a_row = 0
         # The names of the latest unlinks, each with the first version of its batch, or 0 if it has none.
-        self._unlinks: BoundedMap[tuple[int, bytes], int] = BoundedMap(_UNLINKS_MAX)
+        self._unlinks: BoundedMap[tuple[int, bytes], int] = BoundedMap(_UNLINKS_MAX * _THREADS_MAX)
+        self._unlinks_of: BoundedMap[int, deque[tuple[int, bytes]]] = BoundedMap(_THREADS_MAX)  # by thread
 
     # --- before a change ---
 
     def note_unlink(self, parent: int, name: bytes) -> None:
         """Record that a program asks to remove a name, with or without a lease."""
+        latest = self._unlinks_of.get(THREAD.get()) or deque()
+        self._unlinks_of.put(THREAD.get(), latest)
+        if len(latest) == _UNLINKS_MAX:
+            self._unlinks.pop(latest.popleft(), None)
+        latest.append((parent, name))
         self._unlinks.put((parent, name), 0)
 
     def creates(self, ino: int) -> bool:

@@ -313,6 +313,31 @@ async def test_a_crash_loses_no_file_that_tar_has_removed_and_written_again(both
     assert size_at_server(both, REST[1]) == len(NEW)
 
 
+async def test_the_removals_of_another_program_do_not_hide_that_tar_replaces_a_file(both: Scene) -> None:
+    await copy(both, [*FIRST, REST[0]], tar)
+    with process(TOOL):
+        await both.one.unlink(REST[1])
+    with process(JOB):
+        for path in REST[4:]:
+            await both.one.unlink(path)
+    await both.one.sync()
+    with process(TOOL):
+        assert await both.one.holds(DIRECTORIES[2])
+        await both.one.write(REST[1], NEW)
+    assert size_at_server(both, REST[1]) == len(NEW)
+
+
+async def test_a_tree_that_was_emptied_first_is_filled_without_waiting_for_each_file(both: Scene) -> None:
+    with process(TOOL):
+        for path in REST:
+            await both.one.unlink(path)
+        for number in range(2 * BULK_FILES):
+            await both.one.write(f"{DIRECTORIES[2]}/other{number}")
+        await both.one.sync()
+        await both.one.write(REST[0], NEW)
+    assert b"0" not in both.at_server(DIRECTORIES[2])
+
+
 async def test_the_times_of_a_directory_wait_for_the_file_that_another_thread_is_writing(both: Scene) -> None:
     """rsync and rclone set them meanwhile. Otherwise that file would need an upload of its own."""
     await copy(both, [*FIRST, REST[0]])
