@@ -217,6 +217,19 @@ async def test_the_shards_of_a_job_in_the_same_tree_are_not_written_back(both: S
             assert size_at_server(both, f"{directory}/{rank}.shard") == len(OLD)
 
 
+@pytest.mark.parametrize("directory", [DIRECTORIES[2], DIRECTORIES[-1]])
+async def test_a_checkpoint_is_not_written_back_while_another_thread_of_its_process_copies(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, directory: str
+) -> None:
+    monkeypatch.setattr(bulk_work.BulkWork, "_caller", lambda self: TOOL)
+    await copy(both, [*FIRST, REST[0]])
+    assert await both.one.holds(DIRECTORIES[2])
+    with process(JOB):
+        await both.one.write(f"{directory}/tmp", OLD)
+        await both.one.rename(f"{directory}/tmp", f"{directory}/checkpoint")
+    assert size_at_server(both, f"{directory}/checkpoint") == len(OLD)
+
+
 async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_directory(both: Scene) -> None:
     with process(JOB):
         ino, fh = await create(both.one, f"{DIRECTORIES[2]}/shard.tmp")
@@ -306,6 +319,31 @@ async def test_a_crash_loses_no_file_that_tar_has_removed_and_written_again(both
         assert await both.one.holds(DIRECTORIES[2])
         await both.one.write(REST[1], NEW)
     assert size_at_server(both, REST[1]) == len(NEW)
+
+
+async def test_the_removals_of_another_program_do_not_hide_that_tar_replaces_a_file(both: Scene) -> None:
+    await copy(both, [*FIRST, REST[0]], tar)
+    with process(TOOL):
+        await both.one.unlink(REST[1])
+    with process(JOB):
+        for path in REST[4:]:
+            await both.one.unlink(path)
+    await both.one.sync()
+    with process(TOOL):
+        assert await both.one.holds(DIRECTORIES[2])
+        await both.one.write(REST[1], NEW)
+    assert size_at_server(both, REST[1]) == len(NEW)
+
+
+async def test_a_tree_that_was_emptied_first_is_filled_without_waiting_for_each_file(both: Scene) -> None:
+    with process(TOOL):
+        for path in REST:
+            await both.one.unlink(path)
+        for number in range(2 * BULK_FILES):
+            await both.one.write(f"{DIRECTORIES[2]}/other{number}")
+        await both.one.sync()
+        await both.one.write(REST[0], NEW)
+    assert b"0" not in both.at_server(DIRECTORIES[2])
 
 
 async def test_the_times_of_a_directory_wait_for_the_file_that_another_thread_is_writing(both: Scene) -> None:
