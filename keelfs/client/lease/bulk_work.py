@@ -176,6 +176,10 @@ class BulkWork:
         process = self._processes.get(self._caller())
         return process is not None and process.is_at_work(THREAD.get()) and self._is_inside(process, directory)
 
+    def covers_only_process(self, directory: int) -> bool:
+        """Return whether the caller's changes in a directory are bulk work, but those of other programs are not."""
+        return self.covers_process(directory) and not self.covers_all_programs(directory)
+
     def has_made(self, directory: int) -> bool:
         """Return whether a directory was made by bulk work that is still going on."""
         if (tree := self._trees.get(directory)) is None:

@@ -97,7 +97,7 @@ class Demand:
         elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):
             changes = history.needed if is_removal else max(history.needed, bulk_work.BULK_FILES)
             entries_max = _ANY_SIZE if history.removals > history.needed else changes * ENTRIES_PER_CHANGE
-        elif may_ask_early and self.bulk.covers_process(ino):
+        elif may_ask_early and self.bulk.covers_only_process(ino):
             entries_max = CHANGES_MIN * ENTRIES_PER_CHANGE  # this may be its only change here
         else:
             return 0

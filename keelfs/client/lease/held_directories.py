@@ -264,11 +264,10 @@ class HeldDirectories:
             return
         settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
-        is_for_all = earned_in is not None and self.bulk.covers_all_programs(earned_in)
-        is_for_process = earned_in is not None and not is_for_all and self.bulk.covers_process(earned_in)
+        is_for_process = earned_in is not None and self.bulk.covers_only_process(earned_in)
         # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl, for_process=is_for_process)
-        if not is_for_all and not is_for_process:
+        if earned_in is None or not self.bulk.covers(earned_in):
             self.state.for_removals.add(lease.ino)
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
