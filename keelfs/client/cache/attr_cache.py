@@ -212,7 +212,8 @@ class AttrCache:
 
     def _retire(self, attr: Attr | None) -> None:
         if attr is not None and type_of(attr) == DIRECTORY_TYPE:
-            self.former.put(attr.ino, attr)
+            busy = self._busy.get(attr.ino)
+            self.former.put(attr.ino, attr if busy is None else with_later_times(attr, busy.attr))
 
     def inodes(self) -> list[int]:
         """All cached inodes."""

@@ -32,6 +32,7 @@ from keelfs.client.attr import (
     type_of,
     version_of,
     with_atime,
+    with_later_times,
 )
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
@@ -310,6 +311,8 @@ class MetadataCache:
         """Take the times of a directory that several mounts are changing, and make the kernel drop them when they expire."""
         ino = attr.ino
         was_busy = self.attrs.note_busy(attr)
+        if ino == self.root and self.root_attr is not None:
+            self.root_attr = with_later_times(self.root_attr, attr)
         self._stop_prefetch(ino)
         if self.kernel is None:
             return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from keelfs.client.attr import Attr, AttrFields, mode_of, times_of
@@ -94,6 +96,21 @@ def test_a_new_stream_shows_no_times_of_the_old_one() -> None:
     cache.note_busy(directory(9))
     cache.clear()
     assert mtime_s(cache.put(INO, directory(2), cache.tick)) == 2
+
+
+@pytest.mark.parametrize("drop", [lambda cache: cache.drop(INO), lambda cache: cache.drop_children(1), AttrCache.clear])
+def test_the_times_of_a_removed_directory_do_not_go_back(drop: Callable[[AttrCache], object]) -> None:
+    cache = Timed()
+    cache.note_busy(directory(2))
+    drop(cache)
+    assert mtime_s(cache.former.get(INO)) == 2
+
+
+async def test_the_times_of_the_root_do_not_go_back_while_the_mount_is_cut_off() -> None:
+    fs = mount(LocalMeta())
+    fs.cache.learn(directory(2, ino=fs.root).raw, fs.cache.attrs.tick)
+    fs.cache.notified(pb.Notification(busy_directory=pb.BusyDirectory(ino=fs.root, attr=directory(3, ino=fs.root).raw)))
+    assert mtime_s(fs.cache.root_attr) == 3
 
 
 async def test_the_kernel_drops_the_times_until_the_last_ones_have_expired(monkeypatch: pytest.MonkeyPatch) -> None:
