@@ -175,25 +175,25 @@ class CacheInterest:
     # --- watches ---
 
     def saw(self, stream: Stream, inode: Inode) -> None:
-        """Record that the stream was sent an inode's attributes or contents. A busy directory gets a partial watch."""
+        """Record that the stream was sent an inode's attributes or contents. A busy directory's watch stays partial."""
         if inode.ino in self._last_changes and self._leaves_times_unwatched(stream, inode):
             self._table.watch_inode(stream.bit, inode.ino, partial=True)
-            stream.notify_busy(
-                inode, self._acknowledgements.clock() - self._last_changes[inode.ino].last_by_others_s(stream.session)
-            )
-            self._enforce_limit(stream)
+            changed_s = self._last_changes[inode.ino].last_by_others_s(stream.session)
+            stream.notify_busy(inode, self._acknowledgements.clock() - changed_s)
         else:
             self._watch_inode(stream, inode.ino, inode.parent)
 
     def _leaves_times_unwatched(self, stream: Stream, directory: Inode) -> bool:
+        # A new watch is never partial. A program may have listed the directory under an earlier watch, and only the mtime tells
+        # it of the next change.
+        if not (stream.lagging_times and self.has_partial_watch(stream, directory.ino)):
+            return False
         last = self._last_changes[directory.ino]
         # BusyDirectory tells a mount that it has company. So one that has made the last two changes must not get it, or its
         # bulk work would earn no lease.
         is_alone = last.session == stream.session and not last.follows_other
-        if is_alone or not last.is_busy(self._acknowledgements.clock()):
-            return False
-        watching = self._table.of(directory.ino).attributes | self._table.of(directory.parent).covering(directory.ino)
-        return bool(stream.bit & ~watching)
+        is_covered = self._table.of(directory.parent).covering(directory.ino) & stream.bit
+        return not (is_alone or is_covered) and last.is_busy(self._acknowledgements.clock())
 
     def has_partial_watch(self, stream: Stream, ino: int) -> bool:
         watchers = self._table.of(ino)

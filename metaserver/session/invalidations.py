@@ -124,6 +124,9 @@ class Invalidations:
         if streams and not self.table.spend_credit(directory, streams.bit_count()):
             self._announce_end(streams, directory, streams)
             self.table.end_directory_watches(streams, directory)
+            # The mounts drop the directory's attributes too. A partial watch must not stay, or they could miss the next change
+            # of the mtime, which shows that a program's listing is outdated.
+            self.table.end_inode_watches(streams, directory)
             return 0
         return streams
 
@@ -152,7 +155,7 @@ class Invalidations:
                 outside |= stream.bit
                 continue
             recipients.append(stream)
-            if is_busy:
+            if is_busy and stream.lagging_times:
                 stream.notify_busy(inode)
                 stream.ask_for_acknowledgement()  # until then, the mount takes its old times for exact
             else:

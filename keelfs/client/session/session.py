@@ -367,6 +367,7 @@ class Session:
             position=self.position,
             protocol=1,
             acknowledges=True,
+            lagging_times=True,
             wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,
         )

@@ -51,6 +51,7 @@ class Reader:
         self.world = world
         self.session = number
         self.stream = bare_stream(volume=world.bench.volume.id, session=number)
+        self.stream.lagging_times = bool(number % 3)
         self.attrs = {}  # ino -> Inode
         self.entries = {}  # (parent, name) -> ino or None
         self.known = {}  # `attrs` before the latest answer

@@ -19,6 +19,7 @@ from bench.job.simulated_kernel import CALLER, SimulatedKernel
 from bench.sessions.shared_time import SharedTime
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.cache import attr_cache
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_UID, AttrChanges
 from keelfs.client.session.session import Session
@@ -56,7 +57,8 @@ class Shared:
 
     async def lag(self) -> None:
         """Make the reader's times lag."""
-        for fs in (self.third, self.writer):
+        for fs in (self.third, self.writer, self.third, self.writer):
+            await self.shown()
             await self.add(fs)
         before = await self.stored()
         await lookup(self.reader, self.ino, uuid.uuid4().hex.encode())
@@ -190,6 +192,51 @@ async def test_the_mtime_shows_that_a_listing_is_outdated(shared: Shared) -> Non
         listing = names(await walk(shared.reader, shared.ino))
         assert await shared.add(shared.writer) not in listing
         assert times_of(await shared.shown())[1] != listed_ns
+
+
+async def test_the_mtime_shows_the_first_change_after_the_watch_on_a_listing_has_ended(shared: Shared) -> None:
+    files = [await make(shared.writer, shared.ino, b"%d" % number) for number in range(30)]
+    await shared.lag()
+    await walk(shared.reader, shared.ino)
+    listed_ns = times_of(await shared.shown())[1]
+    notes: list[pb.Notification] = []
+    shared.reader.cache.meta.events.notification.subscribe(notes.append)
+    for ino in files:  # these changes use up the watch's credit, and leave the directory's times alone
+        await CHANGES["chmod"](shared.writer, ino)
+    assert shared.ino in [note.watch_ended.ino for note in notes]
+    assert times_of(await shared.shown())[1] == listed_ns
+    await shared.add(shared.writer)
+    assert times_of(await shared.shown())[1] != listed_ns
+
+
+async def test_the_mtime_shows_the_first_change_after_a_mount_has_attached(shared: Shared, site: Site) -> None:
+    """Its programs may have listed the directory on an earlier stream."""
+    await shared.lag()
+    async with client(site, site.leader, site.leader.listen) as meta:
+        shared.reader = mount(meta, atime="noatime")
+        await shared.shown()
+        await shared.add(shared.writer)
+        await shared.assert_exact()
+        await shared.reader.close()
+
+
+@pytest.fixture
+def earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the mounts attach like those that do not know BusyDirectory, and ignore it."""
+    attach = Session.attach
+
+    def earlier_attach(*arguments: object, **options: object) -> pb.Attach:
+        (message := attach(*arguments, **options)).ClearField("lagging_times")
+        return message
+
+    monkeypatch.setattr(Session, "attach", earlier_attach)
+    monkeypatch.setattr(MetadataCache, "_note_busy", lambda *_: None)
+
+
+async def test_a_mount_of_an_earlier_release_shows_exact_times(earlier_release: None, shared: Shared) -> None:
+    for fs in shared.mounts * 4:
+        await shared.add(fs)
+        await shared.assert_exact()
 
 
 async def test_a_directory_that_one_mount_changes_is_exact(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
