@@ -374,7 +374,8 @@ class CacheInterest:
                 or self._is_proxy
                 or self._open_files.is_open(item.session, result_inode.ino)
             ):
-                self.saw(author, result_inode)
+                # Even a busy directory gets a full watch, or a time that the author has set would outlast the next change.
+                self._watch_inode(author, result_inode.ino, result_inode.parent)
 
     def _await_acknowledgements(
         self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None

@@ -176,6 +176,14 @@ async def test_every_other_change_shows_at_once(shared: Shared) -> None:
         await shared.writer.names.rmdir(shared.ino, b"new", ROOT)
 
 
+async def test_a_time_that_a_mount_has_set_does_not_outlast_the_next_change(shared: Shared) -> None:
+    """That time may be years old, so a program would take the directory for unused."""
+    await shared.lag()
+    await CHANGES["utime"](shared.reader, shared.ino)
+    await shared.add(shared.writer)
+    await shared.assert_exact()
+
+
 async def test_a_name_that_a_mount_has_missed_shows_at_once(shared: Shared) -> None:
     await shared.lag()
     assert await lookup(shared.reader, shared.ino, b"marker") is None
