@@ -38,7 +38,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr, parent_of, parse, times_of
+from keelfs.client.attr import Attr, parent_of, parse
 from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.lookahead import Lookahead
 from keelfs.client.cache.prefetch_credit import UNPAID_MISSES, PrefetchCredit
@@ -623,13 +623,7 @@ class Listings:
 
     def _wants_chunks(self, directory: CachedDirectory) -> bool:
         """Return whether the listing's next page should include first chunks, because the lookahead needs the same page."""
-        is_next = self._looks_ahead and self._ahead.progress(directory.ino).cursor == directory.cursor != END
-        return is_next and not self._is_being_filled(directory.ino)
-
-    def _is_being_filled(self, ino: int) -> bool:
-        """Whether a directory is busy, or has had no entry yet. A listing would watch the names that other mounts add."""
-        attr = self._attrs.get_watched(ino)
-        return bool(self._attrs.busy_s(ino)) or (attr is not None and times_of(attr)[1] == attr.fields.btime_ns)
+        return self._looks_ahead and self._ahead.progress(directory.ino).cursor == directory.cursor != END
 
     def _start_walk(self, ino: int, walk: Awaitable[None]) -> asyncio.Task[object]:
         task = self._walks[ino] = self._cache.run_in_background(walk, "reading the files of a directory ahead")
