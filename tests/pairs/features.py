@@ -32,7 +32,7 @@ from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
 from tests.kit.forks import Fork
 from tests.kit.needs import has
-from tests.kit.real import bursts, listings
+from tests.kit.real import bursts, busy_times, listings
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.grpc_os import GrpcOs
@@ -586,20 +586,8 @@ def busy_directory(place: Place) -> Check:
     """Both mounts change one directory. Its times never go back, and are soon equal. Its mode and link count are exact."""
 
     def check(place: Place) -> None:
-        (place.here / "busy").mkdir()
-        here, there = tops = place.here / "busy", place.there / "busy"
-        shown = dict.fromkeys(tops, 0)
-        for number, top in enumerate(tops * 4):
-            (top / str(number)).symlink_to("nowhere")
-            stored_ns = shown[top] = (top / str(number)).lstat().st_mtime_ns
-            for other in tops:
-                before_ns, shown[other] = shown[other], other.stat().st_mtime_ns
-                assert before_ns <= shown[other] <= stored_ns
-        wait_for(lambda: here.stat().st_mtime_ns == there.stat().st_mtime_ns, "equal times")
-        (there / "below").mkdir()
-        there.chmod(0o700)
-        assert (stat.S_IMODE(here.stat().st_mode), here.stat().st_nlink) == (0o700, 3)
-        shutil.rmtree(here)
+        busy_times.take_turns(place.here / "busy", place.there / "busy")
+        shutil.rmtree(place.here / "busy")
 
     return check
 

@@ -1,9 +1,10 @@
-"""Both mounts flood one directory, so that its lease rotates."""
+"""Both mounts change one directory, so that it is busy, or its lease rotates."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from tests.kit.real import busy_times
 from tests.kit.real.floods import Flood
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import Step
@@ -27,6 +28,15 @@ def flood_directory(step: Step) -> None:
         if step.pick([True, False]):
             faults.kill_worker(step)
     world.sync(MOUNTS)
+    step.command("file", "remove", step.top / name, "--skip-trash")
+
+
+@verb(Kind.ALONE, weight=1)
+def take_turns(step: Step) -> None:
+    """Check the times of a busy directory. The model has no such times, so the directory is outside the areas."""
+    step.log(name := f"busy{step.number}")
+    busy_times.take_turns(*(step.world.home / mount / name for mount in MOUNTS))
+    step.world.sync(MOUNTS)
     step.command("file", "remove", step.top / name, "--skip-trash")
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,6 +17,7 @@ import pytest
 import pytest_asyncio
 
 from bench.job.simulated_kernel import CALLER, SimulatedKernel
+from bench.job.workload import Job, Outcome, Rank
 from bench.sessions.shared_time import SharedTime
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.cache import attr_cache
@@ -120,6 +122,30 @@ async def test_a_shard_takes_five_requests_and_concerns_no_name_of_another_mount
     del counts["await_acknowledged"]  # only at a proxy, which cannot tell that a commit concerns no other mount
     assert counts == {"lookup": 48, "create": 24, "commit_slices": 24, "rename": 24}
     assert not notified & {"inval_entry", "watch_ended"}
+
+
+async def test_eight_ranks_on_each_mount_save_with_about_six_requests_each(
+    shared: Shared, request: pytest.FixtureRequest
+) -> None:
+    kernels = [SimulatedKernel(fs, SharedTime()) for fs in shared.mounts]
+    CALLER.set(ROOT)
+    for path in ("job", "job/checkpoints"):
+        with contextlib.suppress(FileExistsError):
+            await kernels[0].mkdir(path)
+    job = Job(len(kernels), 8 * len(kernels), shard_bytes=10)
+    ranks = [Rank(number, job, kernels[number % job.mounts]) for number in range(job.ranks)]
+
+    async def save(step: int) -> None:
+        outcomes = await asyncio.gather(*(rank.run("save", f"{shared.name}{step}") for rank in ranks))
+        assert not any(Outcome(*json.loads(outcome)).error for outcome in outcomes)
+
+    await save(0)
+    with counted_requests() as counts:
+        for step in range(1, 5):
+            await save(step)
+    if request.node.callspec.params["shared"] == "proxies":
+        del counts["await_acknowledged"]  # there, each commit waits for the proxies
+    assert counts.total() <= 6.5 * 4 * job.ranks, counts
 
 
 async def test_ranks_that_want_the_same_name_share_one_lookup(shared: Shared) -> None:
