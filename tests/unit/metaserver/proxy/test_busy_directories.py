@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,9 +17,11 @@ import pytest
 import pytest_asyncio
 
 from bench.job.simulated_kernel import CALLER, SimulatedKernel
+from bench.job.workload import Job, Outcome, Rank
 from bench.sessions.shared_time import SharedTime
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.cache import attr_cache
+from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_UID, AttrChanges
 from keelfs.client.session.session import Session
@@ -56,7 +59,8 @@ class Shared:
 
     async def lag(self) -> None:
         """Make the reader's times lag."""
-        for fs in (self.third, self.writer):
+        for fs in (self.third, self.writer, self.third, self.writer):
+            await self.shown()
             await self.add(fs)
         before = await self.stored()
         await lookup(self.reader, self.ino, uuid.uuid4().hex.encode())
@@ -120,6 +124,30 @@ async def test_a_shard_takes_five_requests_and_concerns_no_name_of_another_mount
     assert not notified & {"inval_entry", "watch_ended"}
 
 
+async def test_eight_ranks_on_each_mount_save_with_about_six_requests_each(
+    shared: Shared, request: pytest.FixtureRequest
+) -> None:
+    kernels = [SimulatedKernel(fs, SharedTime()) for fs in shared.mounts]
+    CALLER.set(ROOT)
+    for path in ("job", "job/checkpoints"):
+        with contextlib.suppress(FileExistsError):
+            await kernels[0].mkdir(path)
+    job = Job(len(kernels), 8 * len(kernels), shard_bytes=10)
+    ranks = [Rank(number, job, kernels[number % job.mounts]) for number in range(job.ranks)]
+
+    async def save(step: int) -> None:
+        outcomes = await asyncio.gather(*(rank.run("save", f"{shared.name}{step}") for rank in ranks))
+        assert not any(Outcome(*json.loads(outcome)).error for outcome in outcomes)
+
+    await save(0)
+    with counted_requests() as counts:
+        for step in range(1, 5):
+            await save(step)
+    if request.node.callspec.params["shared"] == "proxies":
+        del counts["await_acknowledged"]  # there, each commit waits for the proxies
+    assert counts.total() <= 6.5 * 4 * job.ranks, counts
+
+
 async def test_ranks_that_want_the_same_name_share_one_lookup(shared: Shared) -> None:
     name = await shared.add(shared.writer)
     with counted_requests() as counts:
@@ -174,6 +202,14 @@ async def test_every_other_change_shows_at_once(shared: Shared) -> None:
         await shared.writer.names.rmdir(shared.ino, b"new", ROOT)
 
 
+async def test_a_time_that_a_mount_has_set_does_not_outlast_the_next_change(shared: Shared) -> None:
+    """That time may be years old, so a program would take the directory for unused."""
+    await shared.lag()
+    await CHANGES["utime"](shared.reader, shared.ino)
+    await shared.add(shared.writer)
+    await shared.assert_exact()
+
+
 async def test_a_name_that_a_mount_has_missed_shows_at_once(shared: Shared) -> None:
     await shared.lag()
     assert await lookup(shared.reader, shared.ino, b"marker") is None
@@ -190,6 +226,51 @@ async def test_the_mtime_shows_that_a_listing_is_outdated(shared: Shared) -> Non
         listing = names(await walk(shared.reader, shared.ino))
         assert await shared.add(shared.writer) not in listing
         assert times_of(await shared.shown())[1] != listed_ns
+
+
+async def test_the_mtime_shows_the_first_change_after_the_watch_on_a_listing_has_ended(shared: Shared) -> None:
+    files = [await make(shared.writer, shared.ino, b"%d" % number) for number in range(30)]
+    await shared.lag()
+    await walk(shared.reader, shared.ino)
+    listed_ns = times_of(await shared.shown())[1]
+    notes: list[pb.Notification] = []
+    shared.reader.cache.meta.events.notification.subscribe(notes.append)
+    for ino in files:  # these changes use up the watch's credit, and leave the directory's times alone
+        await CHANGES["chmod"](shared.writer, ino)
+    assert shared.ino in [note.watch_ended.ino for note in notes]
+    assert times_of(await shared.shown())[1] == listed_ns
+    await shared.add(shared.writer)
+    assert times_of(await shared.shown())[1] != listed_ns
+
+
+async def test_the_mtime_shows_the_first_change_after_a_mount_has_attached(shared: Shared, site: Site) -> None:
+    """Its programs may have listed the directory on an earlier stream."""
+    await shared.lag()
+    async with client(site, site.leader, site.leader.listen) as meta:
+        shared.reader = mount(meta, atime="noatime")
+        await shared.shown()
+        await shared.add(shared.writer)
+        await shared.assert_exact()
+        await shared.reader.close()
+
+
+@pytest.fixture
+def earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the mounts attach like those that do not know BusyDirectory, and ignore it."""
+    attach = Session.attach
+
+    def earlier_attach(*arguments: object, **options: object) -> pb.Attach:
+        (message := attach(*arguments, **options)).ClearField("lagging_times")
+        return message
+
+    monkeypatch.setattr(Session, "attach", earlier_attach)
+    monkeypatch.setattr(MetadataCache, "_note_busy", lambda *_: None)
+
+
+async def test_a_mount_of_an_earlier_release_shows_exact_times(earlier_release: None, shared: Shared) -> None:
+    for fs in shared.mounts * 4:
+        await shared.add(fs)
+        await shared.assert_exact()
 
 
 async def test_a_directory_that_one_mount_changes_is_exact(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
