@@ -28,8 +28,10 @@ def dump_during_changes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         written.update(world.txn.data)
 
     checkpoint(100)
-    for name in (b"dumped 1", b"dumped 2"):  # the steps may have left the volume empty
-        world.do(e.Create(world.root, name, 0o644, 0, True, e.ROOT))
+    # The steps may have left the volume empty. The dump first switches before its second batch, and the snapshot is deleted
+    # before the last three, so five batches are needed: the root and four files.
+    for count in range(4):
+        world.do(e.Create(world.root, b"dumped %d" % count, 0o644, 0, True, e.ROOT))
     number = world.serve(e.CreateSnapshot(world.root, b"task", e.ROOT, scope=Scope.TASK)).first
     checkpoint(0)
     store.renew()
