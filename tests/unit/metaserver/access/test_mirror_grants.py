@@ -20,7 +20,7 @@ from tests.kit.servers.mirrored import create_mirror_data, equal
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed_token
-from tests.unit.metaserver.admin_calls import Failure, admin_connection, is_denied, token_connection
+from tests.unit.metaserver.admin_calls import Failure, admin_connection, changes, is_denied, outcome_of, token_connection
 
 pytestmark = pytest.mark.full
 
@@ -77,8 +77,14 @@ async def test_a_token_works_for_public_calls_at_a_mirror_until_it_is_revoked_at
             await call.ok("Meta.MkDir", volume="vol", path="team/new", request_id="1")
             await call.ok("Meta.GetAttr", volume="vol", path="team/new")
             await call.ok("Admin.GetQuota", volume="vol", path=b"team")
-            assert (await call("Changelog.Watch", volume="vol", path=b"team", from_now=True)).reason == "mirror"
-            assert (await call("Changelog.Watch", volume="vol", path=b"team", once=True)).reason == "mirror"
+            watch = call.start("Changelog.Watch", volume="vol", path=b"team", from_now=True)
+            cursor = (await watch.read()).cursor
+            for path in ("other/secret", "team/file"):
+                await admin.ok("Meta.Create", volume="vol", path=path)
+            while not (seen := (await watch.read()).changes):
+                pass
+            assert [change.path for change in seen] == ["/team/file"]
+            assert await changes(call, volume="vol", path=b"team", cursor=cursor) == list(seen)
             for method in ("Meta.RmDir", "Admin.GetQuota", "Changelog.Watch"):
                 assert is_denied(await call(method, volume="vol", path=b"other"))
             assert "ENOENT" in (await call("Meta.MkDir", volume="vol", inode=outside, path="new")).text
@@ -86,6 +92,7 @@ async def test_a_token_works_for_public_calls_at_a_mirror_until_it_is_revoked_at
             assert isinstance(await call("Meta.RmDir", volume="vol", path="team/new"), Failure)
             await equal(source, copy)
             assert (await call("Meta.GetAttr", volume="vol", path="team")).reason == "unauthenticated"
+            assert (await outcome_of(watch)).reason == "unauthenticated"
 
 
 async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
