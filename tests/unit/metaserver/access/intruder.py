@@ -46,9 +46,14 @@ class Intruder:
         return frame
 
     async def ask(self, message: Any, **fields: Any) -> pb.Response:
-        """Send one request and return its response. Raises EOFError if the stream closes first."""
+        """Send one request and return its response. Raises EOFError if the stream closes first.
+
+        A mkdir asks for a lease, as in bulk work.
+        """
         kind, number = KINDS[message.DESCRIPTOR.name], next(self.numbers)
         request = pb.Request(**{"id": number, "seq": number * (kind in wire.CHANGES), kind: message} | fields)
+        if kind == "mkdir" and not request.at_ns:
+            request.mkdir.claims = True
         self.send(requests=[request.SerializeToString()])
         while self.end is None:
             for response in (await self.receive()).responses:

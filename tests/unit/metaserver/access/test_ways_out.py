@@ -19,6 +19,7 @@ from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import STAMPED
+from keelfs.protos.recalls import REPORT, reply
 from tests.kit.run_messages import run_of_files
 from tests.kit.servers.granted import secured
 from tests.kit.servers.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
@@ -67,7 +68,7 @@ async def test_a_tenant_cannot_reach_another_volume_by_inode_number(scene: Scene
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("change", ["moved out", "exchanged with a file", "moved to the trash", "made private"])
+@pytest.mark.parametrize("change", ["moved out", "exchanged with a file", "made private"])
 async def test_a_tenant_loses_access_to_a_tree_that_is_moved_out_or_made_private(scene: Scene, change: str) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER if change == "made private" else {})
     target = await sample(scene.admin, b"deep", scene.own.dir)
@@ -79,11 +80,25 @@ async def test_a_tenant_loses_access_to_a_tree_that_is_moved_out_or_made_private
         elif change == "exchanged with a file":
             swap = pb.Rename(parent=scene.other.top, name=b"file", parent2=scene.own.top, name2=b"dir", flags=2)
             ino_of(await scene.admin.change(rename=swap))
-        elif change == "moved to the trash":
-            await scene.site.apply(ops.RemoveTree(scene.own.top, b"dir", False, ops.ROOT))
         else:
             await scene.chmod(scene.own.dir, 0o700)
         await assert_out_of_reach(scene, eve, target)
+
+
+@pytest.mark.full
+async def test_a_trashed_tree_shows_only_its_files_and_only_to_sessions_that_had_them(scene: Scene) -> None:
+    """Invariant A2. A bind mount may still show such a file, although nobody has it open."""
+    target, foreign = await sample(scene.admin, b"deep", scene.own.dir), await sample(scene.admin, b"deep", scene.other.dir)
+    async with scene.eve() as eve:
+        assert ino_of(await eve.ask(pb.Lookup(parent=target.top, name=b".", hold=True))) == target.top
+        for top in (scene.own.top, scene.other.top):
+            await scene.site.apply(ops.RemoveTree(top, b"dir", False, ops.ROOT))
+        assert ino_of(await eve.ask(pb.GetAttr(ino=target.file))) == target.file
+        assert (await eve.ask(pb.Link(ino=target.file, parent=scene.own.top, name=b"back"))).errno == errno.ENOENT
+        await assert_out_of_reach(scene, eve, target._replace(file=MISSING.file, link=MISSING.link))
+        await assert_out_of_reach(scene, eve, foreign)
+        async with scene.eve() as later:
+            await assert_out_of_reach(scene, later, target)
 
 
 @pytest.mark.full
@@ -348,6 +363,8 @@ async def test_a_tenants_leases_are_recalled_before_an_ancestor_is_moved_out_of_
         leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
         rename = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
         await scene.admin.send_requests(pb.Request(seq=999, rename=rename))
+        assert (await eve.receive()).notifications[0].recall.scope == pb.Recall.REPORT  # as for any directory (invariant L13)
+        eve.write(reply([REPORT]).SerializeToString())
         assert (await eve.receive()).notifications[0].recall.scope == pb.Recall.EVERYTHING
         assert not (await eve.ask(pb.Create(parent=leased, name=b"unsent"), at_ns=time.time_ns())).errno
 
