@@ -40,6 +40,7 @@ systemctl() {
   case "$*" in
     daemon-reload) ;;
     "start /"*) quietly mount "$unit" ;;
+    "restart /"*) quietly umount "$unit" && quietly mount "$unit" ;;
     "start keelfs-meta@"* | "enable "*"--now keelfs-meta@"*) quietly keelfs server -d --data "/var/lib/keelfs/${unit#*@}" ;;
     "stop keelfs-meta@"* | "disable "*"--now keelfs-meta@"*) quietly keelfs down "/var/lib/keelfs/${unit#*@}" ;;
     *) echo "hosts_guides.sh has no stand-in for: systemctl $*" >&2; return 1 ;;
