@@ -46,7 +46,7 @@ from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
 from tests.system.fuse.file_io import programs, runs
-from tests.system.fuse.file_io.steps import Step, random_script
+from tests.system.fuse.file_io.steps import Step, random_script, step
 from tests.system.fuse.file_io.workers import Worker
 from tests.system.fuse.shell import sh
 
@@ -720,6 +720,15 @@ def worker() -> Iterator[Worker]:
 def test_file_io_on_one_mount_is_as_on_a_local_disk(worker: Worker, mounts: runs.Mounts, scratch: Path, budget: Budget) -> None:
     for seed in budget.seeds():
         runs.check(partial(runs.run_on_one_mount, worker, mounts, scratch, seed), seed, random_script(seed, 40))
+
+
+@kinds("kernel")
+def test_a_write_from_an_invalid_address_does_not_extend_the_file(worker: Worker, mounts: runs.Mounts, scratch: Path) -> None:
+    steps = [
+        step("open", slot=0, name="a", flags="O_WRONLY|O_CREAT"),
+        step("write", fd=0, via="p", size=4095, offset="end+1", data=None),
+    ]
+    runs.run_on_one_mount(worker, mounts, scratch, 0, steps)
 
 
 @kinds("kernel", without=("pyfuse3",))  # the locks of pyfuse3 do not reach other mounts

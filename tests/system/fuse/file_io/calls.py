@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import fcntl
 import mmap
@@ -9,6 +10,7 @@ import os
 import random
 import stat
 import struct
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -83,6 +85,20 @@ def transfer(verb: str, fd: int, via: str, parts: list[tuple[int, int]], offset:
     return submit(f"{verb}v", fd, ctypes.addressof(vector), len(parts), place, bits(flags))
 
 
+@contextlib.contextmanager
+def _keeping_size(fd: int) -> Iterator[None]:
+    """Undo a change of the file's size.
+
+    On Linux 6.18, ext4 and tmpfs extend a file to the offset of a write that fails with EFAULT. A mount must not do that.
+    """
+    size = os.fstat(fd).st_size
+    try:
+        yield
+    finally:
+        if os.fstat(fd).st_size != size:
+            os.ftruncate(fd, size)
+
+
 def _pointer(offset: int | None) -> object:
     return None if offset is None else ctypes.byref(ctypes.c_int64(offset))
 
@@ -111,6 +127,7 @@ class Files:
         self.directory = directory
         self.fds: dict[int, Descriptor] = {}
         self.mappings: dict[int, Mapping] = {}
+        self._is_local = is_local
         self._allowed_flags = ~os.O_DIRECT if is_local else -1
         self._unnamed = 0
 
@@ -155,8 +172,10 @@ class Files:
         skew: int = 0,
     ) -> int:
         """Write from a buffer that begins `skew` bytes after a page boundary. Without `data`, its address is invalid."""
+        number = self.fds[fd].number
         address = _INVALID_ADDRESS if data is None else _SOURCE.address + data * PAGE + skew
-        return transfer("write", self.fds[fd].number, via, split(address, size, segments), offset, flags)
+        with _keeping_size(number) if data is None and self._is_local else contextlib.nullcontext():
+            return transfer("write", number, via, split(address, size, segments), offset, flags)
 
     def read(
         self, fd: int, via: str, size: int, offset: int | None = None, flags: str = "", segments: int = 0, skew: int = 0
