@@ -24,6 +24,7 @@ from keelfs.core.cluster import formats
 from keelfs.metaserver.mirror.site_loss import best_cover
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.group_commands import create, list_groups, volumes
+from tests.kit.real.small_disk import write_and_sync
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.full
@@ -337,7 +338,7 @@ def test_the_store_and_directory_filter_of_a_mirror_apply_to_all_its_groups(home
         source.start("--group", 2)
         mount = source.mount("mnt")
         (mount / "chosen").mkdir()
-        (mount / "chosen/a").write_bytes(os.urandom(100_000))
+        write_and_sync(mount / "chosen/a", os.urandom(100_000))  # so that the files share no pack, which is copied whole
         (mount / "other").write_bytes(os.urandom(200_000))
         source.unmount("mnt")
         with source.mirror("mirror", "--store", f"file://{home}/own", "--only", "test/chosen") as mirror:

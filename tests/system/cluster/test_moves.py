@@ -28,6 +28,7 @@ from keelfs.protos import changelog_pb2
 from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.moving import Echo, move, repeating
+from tests.kit.real.small_disk import write_and_sync
 from tests.kit.waiting import let_pass, wait_for
 
 pytestmark = [pytest.mark.full, pytest.mark.needs("fuse")]
@@ -60,7 +61,7 @@ def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(h
         mount_a, mount_b = cluster.mount("one"), cluster.mount("other")
         data = os.urandom(1 << 20)
         for name in ("kept", "unlinked", "locked"):
-            (mount_a / name).write_bytes(data)
+            write_and_sync(mount_a / name, data)  # so that the files share no pack
         cluster.keelfs("snapshot", "create", mount_a, "then")
         owner = (home / "objects" / VOLUME / "shared" / "owner").read_bytes()
         with (mount_a / "unlinked").open("rb") as unlinked, (mount_a / "locked").open("r+b") as locked:
@@ -228,7 +229,7 @@ def test_a_lagging_mirror_keeps_its_data_through_a_move_and_can_be_promoted(home
         mirror = stack.enter_context(source.mirror("mirror"))
         mirror.server.start()
         for name in ("kept", "removed"):
-            (mount / name).write_bytes(data)
+            write_and_sync(mount / name, data)  # so that the files share no pack
         far = mirror.mount("mnt")
         wait_for(lambda: len(source.objects("*_1048576")) == 2 and (far / "removed").exists(), "the files at the mirror")
         mirror.freeze("n1")  # only the first group
