@@ -26,6 +26,11 @@ def make_fail(kind: type, is_poison: Callable[[Any], bool]) -> None:
     machine.OPS[kind] = operation._replace(apply=apply_or_fail)
 
 
+def creates_poison(op: entry.Op) -> bool:
+    return any(isinstance(step, entry.Create | entry.CreateFile) and step.name == b"poison" for step in entry.steps_of(op))
+
+
 def patch() -> None:
-    make_fail(entry.Create, lambda op: op.name == b"poison")
+    for kind in (entry.Create, entry.CreateFile, entry.Run):  # a mount with a lease sends the last two
+        make_fail(kind, creates_poison)
     make_fail(entry.Repair, lambda op: POISON in {change.key for change in op.changes})

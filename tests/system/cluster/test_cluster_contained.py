@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 from pathlib import Path
 
 import pytest
 
+from jepsen import eager_leases
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import LocalNode
 from keelfs.admin.node.problems import Level
@@ -20,6 +22,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2
 from tests.kit.real import failing_apply
 from tests.kit.real.cluster import Cluster, Process
+from tests.kit.real.small_disk import write_and_sync
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
@@ -79,6 +82,7 @@ def refusal_of(path: Path) -> int | None:
 
 def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
     with FailingCluster(home) as cluster:
+        cluster.env[eager_leases.FILES_VARIABLE] = eager_leases.PRODUCT  # without a lease, each call gets its own error
         cluster.start()
         cluster.add_volume("other")
         main, other = cluster.mount("main"), cluster.mount("other", url=cluster.url_of("other"))
@@ -105,6 +109,28 @@ def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
         wait_for(lambda: refusal_of(main / "after") is None, "the mount to take changes again")
         assert sorted(path.name for path in main.iterdir()) == ["after", "before"]
         cluster.same_state()
+
+
+@pytest.mark.leases
+def test_a_failed_apply_under_a_lease_fails_fsync_and_sets_the_file_aside(home: Path) -> None:
+    with FailingCluster(home) as cluster:
+        cluster.env["XDG_STATE_HOME"] = str(home / "state")
+        cluster.start()
+        leased = cluster.mount("main") / "leased"
+        leased.mkdir()
+        write_and_sync(leased / "before", b"kept")
+
+        assert refusal_of(leased / "poison") is None
+        directory = os.open(leased, os.O_RDONLY)
+        try:
+            with pytest.raises(OSError, match="Input/output error"):
+                os.fsync(directory)
+        finally:
+            os.close(directory)
+        wait_for(lambda: "set aside leased/poison" in cluster.log("main"), "the file to be set aside")
+        assert [path.read_bytes() for path in (home / "state").rglob("poison.set-aside-*")] == [b"data"]
+        wait_for(lambda: refusal_of(leased / "after") == errno.EROFS, "the mount to refuse changes")
+        assert (leased / "before").read_bytes() == b"kept"
 
 
 def test_an_apply_failure_only_on_the_leader_stops_that_node_without_client_errors(home: Path) -> None:
