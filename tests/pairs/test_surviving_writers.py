@@ -8,6 +8,7 @@ import mmap
 import os
 import shutil
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -47,13 +48,13 @@ def stored(mount: Held) -> bytes:
     return (mount.cluster.mount("other") / "model").read_bytes()[:4]
 
 
-def restore(cluster: Cluster) -> None:
+def restore(cluster: Cluster, until: datetime) -> None:
     with cluster.admin() as client:
         store = client.backup_settings().store
         client.flush_backups()
     cluster.kill(*cluster.nodes)
     shutil.rmtree(cluster.data())
-    cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+    cluster.keelfs("backup", "restore", store, "--data", cluster.data(), "--until", until.isoformat())
     cluster.server.start()
 
 
@@ -77,8 +78,11 @@ def test_writers_opened_before_a_restore_get_eio_and_store_nothing(mount: Held, 
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         os.fsync(fd)
+        kept = datetime.now(UTC)
+        os.pwrite(fd, b"lost", 0)  # a restore that loses nothing fences nobody
+        os.fsync(fd)
         with mount.pause() if during_takeover else contextlib.nullcontext():
-            restore(cluster)
+            restore(cluster, kept)
         wait_for(lambda: not errno_of((mount.path / "new").touch), "the new session")
         for offset, event in enumerate((lambda: None, mount.kill_worker)):
             event()
