@@ -258,6 +258,7 @@ class Cluster:
         for client in self.mounts:
             make_client(self.plan.certs, client)
             self.admin.add_grant(grants.encode(grants.Grant(client, grants.Role.MOUNT, VOLUME, path)))
+        self.admin.flush_backups()  # the loss of the cluster may cost the workload's last changes, but not its grants
         for client in self._pods:
             command = [sys.executable, *KEELFS, "token", "create", f"{self.plan.url}/{self._subdir}", "--offline", "--ttl=30d"]
             command += [f"--grant={client}", f"--out={self.home}/{client}.token"]
