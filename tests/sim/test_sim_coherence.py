@@ -39,7 +39,10 @@ def test_acls_quotas_and_files_survive_a_killed_mount_and_long_outages() -> None
 @pytest.mark.full
 @pytest.mark.budget(full_s=600)
 def test_random_runs_violate_no_coherence_guarantee(budget: Budget) -> None:
-    for seed in budget.seeds(1798971725):  # a mount is refused quota that lies unused in its own pool
+    for seed in budget.seeds(
+        1798971725,  # a mount is refused quota that lies unused in its own pool
+        1799061121,  # an append that fits into the last unit is refused, because the file's attributes are not cached
+    ):
         require_pass(f"--seed={seed}")
 
 

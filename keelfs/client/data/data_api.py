@@ -55,6 +55,10 @@ class FileData(Protocol):
         """Number of bytes written but not committed."""
 
     @property
+    def is_sparse(self) -> bool:
+        """Whether the committed data may have holes."""
+
+    @property
     def is_inline(self) -> bool:
         """Whether the dirty data is small enough to be stored inline, so that a flush takes one request."""
 

@@ -144,6 +144,10 @@ class StoredFile:
         return sum(extent.use for extent in self._writer.dirty.all_extents())
 
     @property
+    def is_sparse(self) -> bool:
+        return self._committed.is_sparse
+
+    @property
     def is_inline(self) -> bool:
         return self._writer.dirty.is_inline
 

@@ -28,7 +28,7 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
+from keelfs.client.attr import Attr, parent_of
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import EXPIRED, RECONNECTED
 from keelfs.protos import meta_pb2 as pb
@@ -245,9 +245,7 @@ class QuotaReservation:
         return (directory, fields.uid, fields.gid, fields.nlink)
 
     def _add_share(self, file: OpenFile, pool: Pool) -> FileReservation:
-        attr, tail = self.attr_of(file.ino), 0
-        if attr is not None and (size := size_of(attr)) and not file.dirty and data_bytes_of(attr) == units(size):
-            tail = size % UNIT
+        tail = 0 if file.dirty or file.data.is_sparse else file.size % UNIT
         share = self._shares[file.ino] = FileReservation(pool, tail)
         return share
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.quota_reservation import IDLE_S, UNIT, FileReservation, Pool, QuotaReservation, units
+from keelfs.client.operations import FATTR_SIZE
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
@@ -100,6 +101,34 @@ async def test_a_mount_that_has_forgotten_a_pool_can_use_the_quota_to_its_last_b
         await mounted.write(file, limit, 1)
     await mounted.close(file)
     assert mounted.meta.path(b"f").size == limit
+
+
+@pytest.mark.parametrize("reopens", [False, True])
+async def test_a_file_without_cached_attributes_can_fill_its_last_unit_at_the_quota_limit(reopens: bool) -> None:
+    """Regression: the mount took the last unit for full, and refused a write that needed no quota."""
+    mounted = Mounted(UNIT)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, 100)
+    await answer(mounted.fs.locks.flush(*file, 0))
+    if reopens:
+        await mounted.close(file)
+        file = await mounted.open(b"f")
+    mounted.fs.cache.attrs.drop(file[0])
+    assert await mounted.write(file, 100, UNIT) == UNIT - 100
+    with pytest.raises(FsError, match="EDQUOT"):
+        await mounted.write(file, UNIT, 1)
+    await mounted.close(file)
+    assert mounted.meta.path(b"f").size == UNIT
+
+
+async def test_a_hole_at_the_end_of_a_file_cannot_be_extended_at_the_quota_limit() -> None:
+    mounted = Mounted(UNIT)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, UNIT)
+    await mounted.fs.io.resize(mounted.fs.cache.files[file[0]], pb.SetAttr(ino=file[0], valid=FATTR_SIZE, size=UNIT + 100))
+    await mounted.close(file)
+    with pytest.raises(FsError, match="EDQUOT"):
+        await mounted.write(await mounted.open(b"f"), UNIT + 100, 1)
 
 
 async def test_a_directory_without_a_limit_needs_one_reservation_request() -> None:
