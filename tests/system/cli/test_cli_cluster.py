@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node.free_ports import free_ports
+from tests.kit.real.small_disk import write_and_sync
 from tests.kit.waiting import wait_for
 from tests.system.cli.local_cluster import LocalCluster
 
@@ -68,7 +69,7 @@ def test_status_of_a_follower_describes_that_node(well: LocalCluster) -> None:
 @pytest.mark.full
 def test_cluster_verify_finds_equal_states_after_writes(well: LocalCluster) -> None:
     for number in range(50):
-        (well.mountpoint / f"file{number}").write_bytes(bytes([number]) * number)
+        write_and_sync(well.mountpoint / f"file{number}", bytes([number]) * number)
     report = well.json("cluster", "verify")
     assert (report["equal"], report["complete"]) == (True, True)
     assert len({node["state"] for node in report["nodes"]}) == 1
