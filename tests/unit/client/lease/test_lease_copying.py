@@ -19,6 +19,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.base.processes import THREAD
+from keelfs.client.files import access_times
 from keelfs.client.lease import batcher, bulk_work, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import reads
@@ -45,6 +46,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     """Mount `one` has written the tree without a lease. No timer seals a batch or a pack."""
     for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
+    monkeypatch.setattr(access_times, "BATCH_S", 3600)  # the report of a read would write the journal back
     monkeypatch.setattr(bulk_work, "BULK_FILES", 1000)
     monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES - 2)
     monkeypatch.setattr(bulk_work, "SUBDIRECTORY_FILES", BULK_FILES // 2)
