@@ -7,6 +7,7 @@ from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
 from tests.kubernetes.harness.site import Site
 
 LARGE_JOBS = "docs/guides/large-jobs.md"  # test_large_jobs.py runs it
+TWO_SITES = "docs/guides/kubernetes-two-sites.md"  # test_two_sites.py runs it
 PLACEHOLDERS = {
     "registry.example.org/tools": containers.WORKLOAD,
     "registry.example.org": registry.NAME,

@@ -12,7 +12,7 @@ import pytest
 
 from tests.kit.examples.blocks import blocks_of
 from tests.kit.examples.reader import follow
-from tests.kubernetes.guide_shell import LARGE_JOBS, PLACEHOLDERS, in_shell
+from tests.kubernetes.guide_shell import LARGE_JOBS, PLACEHOLDERS, TWO_SITES, in_shell
 from tests.kubernetes.harness import registry
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.site import ROOT
@@ -29,7 +29,7 @@ def checkout(directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("guide", [*GUIDES, LARGE_JOBS])
+@pytest.mark.parametrize("guide", [*GUIDES, LARGE_JOBS, TWO_SITES])
 def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
     assert len(blocks_of(guide, "kubernetes")) > 3
     assert "```sh" not in (ROOT / guide).read_text()

@@ -31,6 +31,10 @@ NOTE: Final = "keelfs-mirror"
 _LISTS: Final = "keelfs-mirror.prefixes/"
 
 
+class StoreInUse(ClientError):
+    """The store has objects of another cluster, so a mirror must adopt it explicitly."""
+
+
 def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
     """Record `mirror` as the owner of the store, which is created if it is missing. Raises ClientError.
 
@@ -46,12 +50,12 @@ def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *
             _require_not_source_store(store, url, volume)
         owner = _owner(store)
         if owner is None and not adopt and any(info.key != NOTE for info in store.list("")):
-            raise ClientError(
+            raise StoreInUse(
                 f"{url} holds objects that are not a mirror's. Choose another bucket, prefix or directory. If the cluster "
                 "that wrote the objects no longer exists, --adopt uses them"
             )
         if owner is not None and owner != mirror and not adopt:
-            raise ClientError(
+            raise StoreInUse(
                 f"{url} is the store of another mirror ({owner}). If that mirror no longer exists, --adopt uses its objects"
             )
         policies.require(url, {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}, say)

@@ -1,7 +1,7 @@
 """The chart's setup Job.
 
 It sets up the Secrets, the cluster's record, the first volume, the driver's grant, backups and Raft groups. Every step is
-idempotent.
+idempotent. While another site owns the data, the Job leaves the volume, the backups and the Raft groups to that site.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import errno
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, Final
 
@@ -19,13 +19,16 @@ from keelfs.admin.stores import store_owner
 from keelfs.admin.volume import formatting
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.patience import call_with_retries
+from keelfs.client.volume_url import parse_address
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
-from keelfs.csi.meta import addresses, backups, issuing
+from keelfs.csi.meta import addresses, backups, issuing, sites
 from keelfs.metaserver.backup.archive import FOLDER
 from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import changelog_pb2
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import CertificateError
 
@@ -47,6 +50,7 @@ async def set_up(
     backup: backups.BackupValues,
     operator: str,
     groups: int = 1,
+    site: sites.SiteValues | None = None,
 ) -> None:
     """Set up a cluster. If `volume` is empty, set up only its Secrets and its record.
 
@@ -54,26 +58,84 @@ async def set_up(
     """
     kubernetes = api.Api.connect("setup")
     try:
-        secrets = await _write_secrets(kubernetes, issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days))
+        spec = issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days, site or sites.SiteValues())
+        secrets = await _write_secrets(kubernetes, spec)
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
-        if volume and await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
+        is_new = await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None
+        if volume and is_new and not (spec.site.mirror_name or spec.site.rebuild):
             # Create the stores now, because the first pod creates no cluster until it can list them.
             await asyncio.to_thread(_make_stores, backup.stores, volume)
         with (
             secret.Secret.parse(secrets[issuing.ADMIN]).files() as tls,
             closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
         ):
-            await _write_record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
-            if volume:
+            cluster_id = await asyncio.to_thread(_cluster_id, cluster)
+            await _write_record(kubernetes, cluster_id)
+            if not volume:
+                return
+            _require_unarmed(spec.site, cluster_id)
+            await asyncio.to_thread(_await_addresses, cluster, spec.site)
+            status = await asyncio.to_thread(cluster.mirror_status)
+            if role := sites.role_text(status):
+                say(f"this cluster {role}, so its volumes, backups and Raft groups stay as they are")
+                await _check_against_owner(kubernetes, cluster, volume, groups)
+            else:
                 await asyncio.to_thread(first_volume, cluster, volume, settings)
                 await set_up_backups(kubernetes, cluster, volume, backup)
-            if operator:
-                await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
-            if volume:
+            await asyncio.to_thread(_add_grants, cluster, status, _wanted_grants(spec, volume, operator))
+            if not role:
                 await add_groups(kubernetes, cluster, groups)
     finally:
         await kubernetes.close()
+
+
+def _require_unarmed(site: sites.SiteValues, cluster_id: str) -> None:
+    if site.rebuild == cluster_id:
+        raise ClientError(
+            "the chart's value site.rebuild names the cluster that still runs here. Give all metadata pods empty disks first, "
+            f"or remove the value: a later outage could start a second cluster. See 'Rebuild a site' in {sites.GUIDE}"
+        )
+
+
+def _await_addresses(cluster: AdminClient, site: sites.SiteValues) -> None:
+    """Wait until the nodes give out the hosts in site.hosts, because the stores' ownership records get their addresses."""
+
+    def require_hosts() -> None:
+        for member in cluster.members().members:
+            if addresses.is_internal(parse_address(member.admin).host):
+                message = f"node {member.name} does not give out its address from site.hosts yet; see its pod"
+                raise ClientError(message, exit_code=ExitCode.UNAVAILABLE)
+
+    if site.hosts:
+        call_with_retries(require_hosts, _WAIT_S)
+
+
+async def _check_against_owner(kubernetes: api.Api, cluster: AdminClient, volume: str, groups: int) -> None:
+    """Check that the values fit the data of the owner, and keep its recovery key for a time when this site is the owner."""
+    await asyncio.to_thread(_count_groups, cluster, groups)
+    if await asyncio.to_thread(formatting.find_volume, cluster, volume) is None:
+        raise ClientError(f"the owner has no volume {volume}; set volume.name as at the first site")
+    if (await asyncio.to_thread(cluster.backup_settings)).secret:
+        await backups.recovery_key(kubernetes, cluster)
+
+
+def _wanted_grants(spec: issuing.WantedSecrets, volume: str, operator: str) -> Iterator[Grant]:
+    for site in (spec, *spec.mirrors.values()):
+        yield Grant(site.identities[issuing.DRIVER], Role.MOUNT, volume, quotas=True)
+    for mirror in spec.mirrors.values():
+        yield Grant(mirror.identities[issuing.ADMIN], Role.ADMIN)
+    if operator:
+        yield Grant(operator, Role.OPERATOR)
+
+
+def _add_grants(cluster: AdminClient, status: changelog_pb2.MirrorStatusReply, wanted: Iterable[Grant]) -> None:
+    """Add the missing grants at the owner. An existing grant for the same volume stays: it may be narrower on purpose."""
+    owner_admins = status.source if status.is_mirror else status.replaced_by
+    with closing(cluster.elsewhere(owner_admins.split(",") if owner_admins else cluster.addresses)) as owner:
+        for grant in wanted:
+            if not any(grants.decode(encoded).volume == grant.volume for encoded in cluster.grants(grant.name).grants_json):
+                owner.add_grant(grants.encode(grant))
 
 
 async def _write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> issuing.Secrets:
@@ -134,11 +196,7 @@ def _with_store_advice() -> Iterator[None]:
 
 async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> None:
     """Add Raft groups until the cluster has `count`. Raises ClientError, also if it has more."""
-    existing = len(await asyncio.to_thread(cluster.groups, at_leader=True)) or 1
-    if existing > count:
-        raise ClientError(
-            f"the cluster has {existing} Raft groups, but the pods have ports for {count}; set meta.groups={existing}"
-        )
+    existing = await asyncio.to_thread(_count_groups, cluster, count)
     # Wait until the StatefulSet's rollout has finished. An old pod could not serve a new group, and the new pods would wait for
     # that group before they become ready.
     deadline_s = time.monotonic() + _WAIT_S
@@ -151,6 +209,16 @@ async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> N
     if existing < count:
         await asyncio.to_thread(add_up_to, cluster, count)
         say(f"the cluster now has {count} Raft groups")
+
+
+def _count_groups(cluster: AdminClient, count_max: int) -> int:
+    """Return the number of Raft groups. Raises ClientError if the pods have too few ports for them."""
+    existing = len(cluster.groups(at_leader=True)) or 1
+    if existing > count_max:
+        raise ClientError(
+            f"the cluster has {existing} Raft groups, but the pods have ports for {count_max}; set meta.groups={existing}"
+        )
+    return existing
 
 
 def _is_updated(stateful_set: api.Json | None) -> bool:
@@ -171,7 +239,7 @@ def _finalize(cluster: AdminClient) -> None:
 
 
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
-    """Create or update the volume, and give the driver its grant. Raises ClientError."""
+    """Create or update the volume. Raises ClientError."""
     with _with_store_advice():
         if formatting.find_volume(cluster, name) is not None:
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
@@ -180,6 +248,4 @@ def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> N
             if not cluster.volumes():
                 _finalize(cluster)
             formatting.create_volume(cluster, name, settings, owner=(0, 0))
-    if not any(grants.decode(grant_json).volume == name for grant_json in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
-        cluster.add_grant(grants.encode(Grant(issuing.DRIVER_IDENTITY, Role.MOUNT, name, quotas=True)))
     say(f"volume {name} is ready")

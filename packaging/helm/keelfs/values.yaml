@@ -54,6 +54,17 @@ meta:
     requests: {cpu: 250m, memory: 1536Mi}  # this and the disk are for 10 million files: docs/operations/sizing.md
   priorityClassName: keelfs-meta  # the chart creates this one
 
+# Sites in other Kubernetes clusters, which mirror each other: docs/guides/kubernetes-two-sites.md.
+site:
+  hosts: []  # the DNS name or IP address at which other sites reach each metadata pod
+  service:  # the Services keelfs-site-N, one for each pod. In these values, {host} stands for the pod's entry of hosts
+    enabled: false
+    annotations: {}
+    spec: {type: LoadBalancer}
+  mirrors: {}  # at the first site: `NAME: {hosts: [...]}` for each other site, which gets the Secret keelfs-site-NAME
+  mirrorName: ""  # at another site: its NAME. It begins as a mirror, and needs a copy of that Secret
+  rebuild: ""  # turns a site with empty disks into a mirror: the value that `kubectl logs keelfs-meta-0 -c join` shows
+
 # Sidecars, for nodes without the CSI node plugin.
 webhook:
   enabled: false

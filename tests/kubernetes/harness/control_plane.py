@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from tests.kubernetes.harness.site import ADDRESS, BRIDGE, Site
 
 API_PORT: Final = 6443
 DNS: Final = "10.96.0.10"
+HOSTS: Final = "hosts"  # the file with the DNS records of example.org
 S3_ENDPOINT: Final = f"http://{ADDRESS}:9000"
 S3_KEYS: Final = {"AWS_ACCESS_KEY_ID": "test-key", "AWS_SECRET_ACCESS_KEY": "test-secret"}
 
@@ -101,9 +102,14 @@ def start_api_server(site: Site) -> None:
         "--enable-aggregator-routing",  # no kube-proxy runs here, so webhooks are called at the addresses of their pods
         "--feature-gates=SizeBasedListCostEstimate=false",  # it needs a newer etcd
     )
-    keys = (f"MINIO_ROOT_USER={S3_KEYS['AWS_ACCESS_KEY_ID']}", f"MINIO_ROOT_PASSWORD={S3_KEYS['AWS_SECRET_ACCESS_KEY']}")
+    start_minio(site, "minio", ADDRESS, S3_KEYS)
+
+
+def start_minio(site: Site, name: str, address: str, keys: Mapping[str, str]) -> None:
+    """Start a MinIO on port 9000."""
+    root = (f"MINIO_ROOT_USER={keys['AWS_ACCESS_KEY_ID']}", f"MINIO_ROOT_PASSWORD={keys['AWS_SECRET_ACCESS_KEY']}")
     quiet = ("MINIO_BROWSER=off", "MINIO_UPDATE=off", "MINIO_CI_CD=on")
-    site.spawn("minio", "env", *keys, *quiet, "minio", "server", "--quiet", "--address", f"{ADDRESS}:9000", directory / "minio")
+    site.spawn(name, "env", *root, *quiet, "minio", "server", "--quiet", "--address", f"{address}:9000", site.directory / name)
 
 
 def start_controllers(site: Site) -> None:
@@ -116,5 +122,7 @@ def start_controllers(site: Site) -> None:
     )
     site.spawn("kube-scheduler", "kube-scheduler", *shared)
     zone = f"kubernetes cluster.local {{\nkubeconfig {site.kubeconfig} test\n}}"
-    (directory / "Corefile").write_text(f".:53 {{\nbind {ADDRESS}\n{zone}\n}}\n")
+    (directory / HOSTS).touch()
+    hosts = f"example.org:53 {{\nbind {ADDRESS}\nhosts {directory / HOSTS} {{\nreload 1s\n}}\n}}"
+    (directory / "Corefile").write_text(f".:53 {{\nbind {ADDRESS}\n{zone}\n}}\n{hosts}\n")
     site.spawn("coredns", "coredns", "-conf", directory / "Corefile")

@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
 from keelfs.base.console import say
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.quantity import parse_duration
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
 
 if TYPE_CHECKING:
     from keelfs.csi.meta.backups import BackupValues
+    from keelfs.csi.meta.sites import SiteValues
 
 _RETRY_DELAY_S: Final = 1.0
 
@@ -35,6 +37,7 @@ def setup(
     backups: Annotated[int, typer.Option(min=1, help="Number of earlier backups to keep.")] = 24,
     backup_store: Annotated[str, typer.Option(help="Object store of the cluster's backups.", show_default="--store")] = "",
     restore: Annotated[str, typer.Option(help="The chart's value backup.restore. Fail if it has not been used.")] = "",
+    site: Annotated[str, typer.Option(help="The chart's values below `site`, as JSON.")] = "{}",
 ) -> None:
     """Issue and renew the certificates of the chart's metadata cluster, create its first volume, and set up backups."""
     from keelfs.admin.volume.formatting import TRASH_DAYS
@@ -50,7 +53,7 @@ def setup(
     }
     clients = [*(client or ()), *filter(None, [operator])]
     backup = _parse_backup_values([backup_store or store, store], restore)
-    asyncio.run(set_up(replicas, clients, days, volume, settings, backup, operator, groups))
+    asyncio.run(set_up(replicas, clients, days, volume, settings, backup, operator, groups, _parse_site(site)))
 
 
 def join(
@@ -58,37 +61,61 @@ def join(
     data: Annotated[Path, typer.Option(help="Data directory of the node.")],
     certs: Annotated[Path, typer.Option(help="Directory with ca.crt, POD.crt and POD.key.")],
     admin_secret: Annotated[Path, typer.Option(help="Directory with ca.crt, and tls.crt and tls.key of an administrator.")],
-    record: Annotated[Path, typer.Option(help="A file that exists once the cluster has been created.")],
+    record: Annotated[Path, typer.Option(help="A file that has the cluster's ID once the cluster has been created.")],
     backup_values: Annotated[Path, typer.Option(help="JSON file with the chart's values for backups.")],
+    site_values: Annotated[Path, typer.Option(help="JSON file with the chart's values below `site`.")],
+    other_sites: Annotated[Path, typer.Option(help="At a mirror, a file with the hosts of the other sites.")],
+    name_file: Annotated[Path, typer.Option(help="Write the name of the node to this file.")],
     recovery_key: Annotated[Path, typer.Option(help="File with the recovery key. Only a restore needs it.")],
     namespace: Annotated[str, typer.Option(help="Namespace of this pod.")] = NAMESPACE,
 ) -> None:
-    """Prepare a metadata pod's disk to join the chart's cluster, or restore the cluster on it. Waits until that is possible."""
+    """Prepare a metadata pod's disk to join, restore or mirror the chart's cluster. Waits until that is possible."""
     from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.meta import addresses, backups, membership
 
-    node = membership.settings_of(pod, namespace, certs)
     admin = ClientTlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
     _wait_while_copy(data, pod, namespace)
     last_error = ""
     while True:
         # Reread the files each time. The kubelet updates them after `helm upgrade`, whereas a rolling update would never
         # replace a pod that is still waiting here.
-        first = (
-            membership.FirstPodOptions(record.exists(), _read_backup_values(backup_values), recovery_key)
-            if pod == addresses.pod(0)
-            else None
-        )
+        site, first = _parse_site(_read_text(site_values)), None
+        if pod == addresses.pod(0):
+            hosts = [line.split(",") for line in _read_text(other_sites).split()]
+            hosts += [list(mirror.hosts) for mirror in site.mirrors.values()]
+            first = membership.FirstPodOptions(
+                _read_text(record), _read_backup_values(backup_values), recovery_key, site, hosts
+            )
+        waiting = f"{pod} waits"
         try:
+            node = membership.settings_of(pod, namespace, certs, site.host(addresses.number_of(pod)))
+            waiting = f"{pod} has an empty disk, and waits" + ("" if first else " until a majority of the pods lets it join")
             say(membership.prepare(data, node, addresses.any_admin(namespace), admin, first))
+            name_file.write_text(node.name)
             return
         except backups.RestoreFailed:
             raise  # the kubelet shows the reason, and pauses longer after each failure
         except ClientError as error:
             if str(error) != last_error:
                 last_error = str(error)
-                say(f"{pod} has an empty disk, and waits until a majority of the other pods lets it join: {last_error}")
+                say(f"{waiting}: {last_error}")
             time.sleep(_RETRY_DELAY_S)
+
+
+def _read_text(file: Path) -> str:
+    """Return the text of a file from an optional ConfigMap or Secret, or "" if it is missing."""
+    with failing_as(f"cannot read {file}"), suppress(FileNotFoundError):
+        return file.read_text().strip()
+    return ""
+
+
+def _parse_site(text: str) -> SiteValues:
+    from keelfs.csi.meta.sites import SiteValues
+
+    try:
+        return SiteValues.of_chart(json.loads(text))
+    except (ValueError, TypeError, AttributeError) as error:
+        raise ClientError(f"cannot read the values below `site`: {error!r}; use the chart of this release") from error
 
 
 def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:

@@ -55,6 +55,11 @@ securityContext:
 {{ .Values.backup.store | default .Values.store.url }}
 {{- end }}
 
+{{/* Returns the values below `site` that the pods and the Jobs read, as JSON. */}}
+{{- define "keelfs.site" -}}
+{{ omit .Values.site "service" | toRawJson }}
+{{- end }}
+
 {{- define "keelfs.bucketKeys" -}}
 envFrom: [{{ with .Values.store.secret }}{secretRef: {name: {{ . }}}}{{ end }}]
 {{- end }}

@@ -103,7 +103,11 @@ spec:
   minReadySeconds: {{ $meta.minReadySeconds }}
   template:
     metadata:
-      annotations: {kubectl.kubernetes.io/default-container: server}
+      annotations:
+        kubectl.kubernetes.io/default-container: server
+        {{- with .Values.site.hosts }}
+        keelfs.io/hosts: {{ join "," . | quote }}  # a change restarts the pods, which then give out the new addresses
+        {{- end }}
     spec:
       serviceAccountName: keelfs-meta
       terminationGracePeriodSeconds: 60
@@ -134,6 +138,9 @@ spec:
             - --admin-secret=/admin
             - --record=/cluster/id
             - --backup-values=/backup/values.json
+            - --site-values=/site/values.json
+            - --other-sites=/other-sites/sites
+            - --name-file=/tmp/node-name
             - --recovery-key=/recovery/recovery.key
           {{- include "keelfs.bucketKeys" . | nindent 10 }}
           env:
@@ -149,6 +156,10 @@ spec:
             - {name: admin, mountPath: /admin}
             - {name: cluster, mountPath: /cluster}
             - {name: backup, mountPath: /backup}
+            - {name: site, mountPath: /site}
+            {{- if .Values.site.mirrorName }}
+            - {name: other-sites, mountPath: /other-sites}
+            {{- end }}
             - {name: recovery, mountPath: /recovery}
             - {name: tmp, mountPath: /tmp}
       containers:
@@ -169,8 +180,10 @@ spec:
           env:  # for commands in this container
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: KEELFS_TLS_CA, value: /certs/ca.crt}
-            - {name: KEELFS_TLS_CERT, value: /certs/$(POD).crt}
-            - {name: KEELFS_TLS_KEY, value: /certs/$(POD).key}
+            {{- /* A node administers only its own cluster, and a switchover changes both. */}}
+            {{- $identity := empty .Values.site.hosts | ternary "/certs/$(POD)" "/admin/tls" }}
+            - {name: KEELFS_TLS_CERT, value: {{ $identity }}.crt}
+            - {name: KEELFS_TLS_KEY, value: {{ $identity }}.key}
           ports:
             - {name: client, containerPort: 7420}
             - {name: admin, containerPort: 7421}
@@ -182,7 +195,13 @@ spec:
           # /ready covers the further Raft groups, and ignores a lost one.
           startupProbe:
             exec:
-              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s --no-wait-for-groups"]
+              command:
+                - sh
+                - -c
+                - >-
+                  read node < /tmp/node-name;
+                  KEELFS_TLS_CERT=/certs/$POD.crt KEELFS_TLS_KEY=/certs/$POD.key
+                  keelfs cluster promote $node keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s --no-wait-for-groups
             periodSeconds: 2
             timeoutSeconds: 90
             failureThreshold: 100000
@@ -196,6 +215,9 @@ spec:
             - {name: data, mountPath: /data}
             - {name: certs, mountPath: /certs}
             - {name: tmp, mountPath: /tmp}
+            {{- if .Values.site.hosts }}
+            - {name: admin, mountPath: /admin}
+            {{- end }}
             {{- if $meta.keySecret }}
             - {name: key, mountPath: /key}
             {{- end }}
@@ -208,6 +230,10 @@ spec:
         - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
         - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
         - {name: backup, configMap: {name: keelfs-backup}}
+        - {name: site, configMap: {name: keelfs-site}}
+        {{- with .Values.site.mirrorName }}
+        - {name: other-sites, secret: {secretName: keelfs-site-{{ . }}, items: [{key: sites, path: sites}], optional: true}}
+        {{- end }}
         - {name: recovery, secret: {secretName: keelfs-recovery, optional: true, defaultMode: 288}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:

@@ -21,6 +21,9 @@ spec:
         {{- if $.Values.dashboard.enabled }}
         - --operator=dashboard
         {{- end }}
+        {{- if $.Values.site.hosts }}
+        - {{ print "--site=" (include "keelfs.site" $) | quote }}
+        {{- end }}
         {{- range rest . }}
         - {{ quote . }}
         {{- end }}
