@@ -75,6 +75,7 @@ nav:
           - guides/ansible.md
           - guides/learners.md
           - guides/kubernetes.md
+          - guides/kubernetes-two-sites.md
       - Slurm:
           - guides/slurm.md
           - guides/for-users.md

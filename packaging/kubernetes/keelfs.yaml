@@ -183,6 +183,21 @@ data:
       "rules": []
     }
 ---
+# Source: keelfs/templates/site.yaml
+# Read by the pods while they start. Arguments would not work: a rolling update does not replace a waiting pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: keelfs-site
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: site
+    app.kubernetes.io/instance: keelfs
+data:
+  values.json: "{\"hosts\":[],\"mirrorName\":\"\",\"mirrors\":{},\"rebuild\":\"\"}"
+
+---
 # Source: keelfs/templates/storage.yaml
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -1011,7 +1026,8 @@ spec:
             command:
             - sh
             - -c
-            - keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost
+            - read node < /tmp/node-name; KEELFS_TLS_CERT=/certs/$POD.crt KEELFS_TLS_KEY=/certs/$POD.key
+              keelfs cluster promote $node keel://keelfs-meta.keelfs.svc,localhost
               --timeout 30s --no-wait-for-groups
           failureThreshold: 100000
           periodSeconds: 2
@@ -1036,6 +1052,9 @@ spec:
         - --admin-secret=/admin
         - --record=/cluster/id
         - --backup-values=/backup/values.json
+        - --site-values=/site/values.json
+        - --other-sites=/other-sites/sites
+        - --name-file=/tmp/node-name
         - --recovery-key=/recovery/recovery.key
         env:
         - name: POD
@@ -1081,6 +1100,8 @@ spec:
           name: cluster
         - mountPath: /backup
           name: backup
+        - mountPath: /site
+          name: site
         - mountPath: /recovery
           name: recovery
         - mountPath: /tmp
@@ -1107,6 +1128,9 @@ spec:
       - configMap:
           name: keelfs-backup
         name: backup
+      - configMap:
+          name: keelfs-site
+        name: site
       - name: recovery
         secret:
           defaultMode: 288

@@ -13,9 +13,10 @@ import pytest
 import yaml
 
 from keelfs import __version__
-from keelfs.cli.commands.csi.meta import _read_backup_values
+from keelfs.cli.commands.csi.meta import _parse_site, _read_backup_values
 from keelfs.core.naming import VOLUME_NAME
 from keelfs.csi.meta.backups import BackupValues
+from keelfs.csi.meta.sites import MirrorValues, SiteValues
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.pod_options import ContainerOptions
 from keelfs.metaserver.groups.addresses import shifted
@@ -141,6 +142,15 @@ def test_azure_workload_identity_labels_the_pods_that_use_the_store() -> None:
         ("networkPolicy.enabled=true,node.hostNetwork=true", "add the nodes' addresses"),
         ("pods.volumes[0].name=share,pods.volumes[0].nfs.path=/", "a volume of the type nfs"),
         ("certificates.clients={admin}", "/certificates/clients"),
+        ("site.hosts={a,b}", "site.hosts needs 3 entries"),
+        ("site.mirrorName=west", "site.hosts needs 3 entries"),
+        ("site.hosts={a,b,c:7420}", "/site/hosts"),
+        ("site.hosts={a,b,c.keelfs.svc}", "/site/hosts"),
+        ("site.hosts={a,b,c},site.mirrorName=keelfs-meta", "/site/mirrorName"),
+        ("site.hosts={a,b,c},site.mirrors.west.hosts={c}", "name the same host"),
+        ("site.hosts={a,b,c},site.mirrors.west.hosts={d},site.mirrorName=west", "cannot be its own mirror"),
+        ("site.hosts={a,b,c},networkPolicy.enabled=true", "keep other sites from"),
+        ("site.hosts={a,b,c},meta.enabled=false", "set meta.enabled"),
         ("storageClass.isDefault=true", "cannot keep its metadata on KeelFS"),
         ("meta.storage.className=keelfs", "cannot keep its metadata on KeelFS"),
     ],
@@ -149,6 +159,26 @@ def test_an_invalid_chart_value_is_refused(setting: str, message: str) -> None:
     process = helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={setting}")
     assert process.returncode != 0
     assert message in process.stderr
+
+
+def test_other_sites_reach_each_pod_at_its_host_and_never_its_raft_port() -> None:
+    site = ("site.hosts={192.0.2.1,192.0.2.2,192.0.2.3}", "site.mirrors.west.hosts={w}", "site.service.enabled=true")
+    chart_objects = objects(*site, r"site.service.spec.loadBalancerIP=\{host\}", "meta.groups=2")
+    service = chart_objects["Service", "keelfs-site-1"]["spec"]
+    assert (service["type"], service["loadBalancerIP"]) == ("LoadBalancer", "192.0.2.2")
+    assert service["selector"] == chart_objects["Service", "keelfs-meta-1"]["spec"]["selector"]
+    assert sorted(port["port"] for port in service["ports"]) == [7420, 7421, 7423, 7424]
+    values = _parse_site(chart_objects["ConfigMap", "keelfs-site"]["data"]["values.json"])
+    assert values == SiteValues(["192.0.2.1", "192.0.2.2", "192.0.2.3"], mirrors={"west": MirrorValues(["w"])})
+
+
+@pytest.mark.full
+def test_only_new_hosts_restart_the_metadata_pods_of_a_site() -> None:
+    def pod(*settings: str) -> object:
+        return objects(*settings)["StatefulSet", "keelfs-meta"]["spec"]["template"]
+
+    assert pod("site.hosts={a,b,c}") == pod("site.hosts={a,b,c}", "site.mirrors.west.hosts={w}", "site.rebuild=new")
+    assert pod("site.hosts={a,b,c}") != pod("site.hosts={a,b,d}")
 
 
 def test_the_driver_can_be_installed_without_a_metadata_cluster() -> None:

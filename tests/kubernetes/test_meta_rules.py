@@ -18,9 +18,11 @@ from keelfs.base import patience
 from keelfs.base.errors import ClientError
 from keelfs.csi.meta import backups, issuing, membership, setup
 from keelfs.csi.meta.issuing import Secrets, WantedSecrets, issue
+from keelfs.csi.meta.sites import MirrorValues, SiteValues
 from keelfs.csi.secret import Secret
 from keelfs.metaserver.port.health import LAG_MAX, can_vote
 from keelfs.raft.api import ReplicatorStatus
+from keelfs.tls import certificates
 
 NOW_S = time.time()
 DAY_S = 86400
@@ -55,7 +57,7 @@ def test_setup_finalizes_only_a_new_cluster_and_retries_while_a_pod_starts(
     monkeypatch.setattr(setup, "formatting", Mock(find_volume=lambda *_: None))
     monkeypatch.setattr(patience, "time", Mock(monotonic=lambda: 0))
     finalize = Mock(side_effect=[ClientError("a node is not connected", errno=errno.EBUSY), None])
-    setup.first_volume(Mock(volumes=lambda: volumes, finalize=finalize, grants=lambda _: Mock(grants_json=[])), "main", {})
+    setup.first_volume(Mock(volumes=lambda: volumes, finalize=finalize), "main", {})
     assert finalize.call_count == attempts
 
 
@@ -97,6 +99,100 @@ def test_supplied_certificates_are_kept_if_the_ca_key_is_missing() -> None:
     assert issue(WANTED, supplied, NOW_S + 89 * DAY_S) == supplied
 
 
+EAST_HOSTS, WEST_HOSTS = ["e0.example.org", "192.0.2.1", "2001:db8::1"], ["w0.example.org", "w1.example.org", "w2.example.org"]
+EAST = replace(WANTED, site=SiteValues(EAST_HOSTS, mirrors={"west": MirrorValues(WEST_HOSTS, "far", ["vision"])}))
+WEST = replace(WANTED, namespace="far", site=SiteValues(WEST_HOSTS, "west"))
+SITE_SECRET = "keelfs-site-west"
+
+
+def described(pem: str, tmp_path: Path) -> certificates.Description:
+    (tmp_path / "described.crt").write_text(pem)
+    return certificates.describe(tmp_path / "described.crt")
+
+
+def site_secret(spec: WantedSecrets = EAST) -> Secrets:
+    return {SITE_SECRET: issue(spec, {}, NOW_S)[SITE_SECRET]}
+
+
+def test_a_mirror_gets_all_its_certificates_from_one_secret_without_the_key_of_the_ca(tmp_path: Path) -> None:
+    east = issue(EAST, {}, NOW_S)
+    assert list(east) == EAST.secrets
+    assert issue(EAST, east, NOW_S) == east
+    keys_of_east = {text for name in east if name != SITE_SECRET for key, text in east[name].items() if key.endswith(".key")}
+    assert not keys_of_east & set(east[SITE_SECRET].values())
+    assert east[SITE_SECRET]["sites"] == ",".join(EAST_HOSTS) + "\n"
+
+    west = issue(WEST, {SITE_SECRET: east[SITE_SECRET]}, NOW_S)
+    assert set(west) == LEAVES
+    node = described(west["keelfs-meta"]["keelfs-meta-1.crt"], tmp_path)
+    assert node.name == "west-1"
+    assert {"w1.example.org", "keelfs-meta-1.far.svc", "keelfs-meta.far.svc", "localhost"} <= set(node.hosts)
+    names = {secret: described(west[secret]["tls.crt"], tmp_path).name for secret in WEST.identities}
+    assert names == {"keelfs-admin": "west-admin", "keelfs-csi": "west-csi", "keelfs-client-vision": "vision"}
+    assert Secret.parse(west["keelfs-csi"]).servers[0].host == "keelfs-meta-0.far.svc"
+
+
+def test_the_certificates_of_a_mirror_last_for_years_and_a_new_copy_replaces_them() -> None:
+    east = issue(EAST, {}, NOW_S)
+    assert issue(EAST, east, NOW_S + 1000 * DAY_S)[SITE_SECRET] == east[SITE_SECRET]
+    west = issue(WEST, {SITE_SECRET: east[SITE_SECRET]}, NOW_S)
+    west["keelfs-csi"]["volume.key"] = "added by hand"
+    renewed = issue(WEST, west | {SITE_SECRET: issue(EAST, east, NOW_S + 1300 * DAY_S)[SITE_SECRET]}, NOW_S)
+    assert changed(west, renewed) == LEAVES
+    assert renewed["keelfs-csi"]["volume.key"] == "added by hand"
+
+
+def test_a_certificate_with_a_new_host_still_names_the_one_that_its_node_gives_out(tmp_path: Path) -> None:
+    before = issue(EAST, issue(WANTED, {}, NOW_S), NOW_S)
+    moved = replace(EAST, site=replace(EAST.site, hosts=["new.example.org", *EAST_HOSTS[1:]]))
+    after = issue(moved, before, NOW_S)
+    assert changed(before, after) == {"keelfs-meta", SITE_SECRET}
+    assert {"new.example.org", "e0.example.org"} <= set(described(after["keelfs-meta"]["keelfs-meta-0.crt"], tmp_path).hosts)
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        (replace(WEST, namespace="keelfs"), "is not for keelfs-meta-0.keelfs.svc"),
+        (replace(WEST, site=SiteValues(WEST_HOSTS[::-1], "west")), "is not for w2.example.org"),
+        (replace(WEST, replicas=5), "lacks keelfs-meta-3.crt"),
+        (replace(WEST, clients=["dashboard"]), "lacks keelfs-client-dashboard.crt"),
+        (replace(WEST, site=SiteValues(WEST_HOSTS, "north")), "keelfs-site-north is missing"),
+        (replace(WEST, site=replace(WEST.site, mirrors={"north": MirrorValues(["n"])})), "needs the Secret keelfs-ca"),
+    ],
+)
+def test_the_values_of_a_mirror_must_fit_its_secret(spec: WantedSecrets, message: str) -> None:
+    with pytest.raises(ClientError, match=message):
+        issue(spec, site_secret(), NOW_S)
+
+
+def test_a_site_cannot_change_the_names_of_its_nodes() -> None:
+    with pytest.raises(ClientError, match=r'set site\.mirrorName to ""'):
+        issue(WEST, issue(WANTED, {}, NOW_S) | site_secret(), NOW_S)
+    with pytest.raises(ClientError, match=r'set site\.mirrorName to "west"'):
+        issue(replace(WEST, site=SiteValues(WEST_HOSTS)), issue(WEST, site_secret(), NOW_S), NOW_S)
+
+
+def test_a_mirror_issues_its_own_certificates_only_with_the_ca_of_the_first_site(tmp_path: Path) -> None:
+    east = issue(EAST, {}, NOW_S)
+    west = {SITE_SECRET: east[SITE_SECRET]}
+    west |= issue(WEST, west, NOW_S)
+    with pytest.raises(ClientError, match="is not the first site's CA"):
+        issue(WEST, west | {issuing.CA: issue(WANTED, {}, NOW_S)[issuing.CA]}, NOW_S)
+    renewed = issue(WEST, west | {issuing.CA: east[issuing.CA]}, NOW_S + 1800 * DAY_S)
+    assert changed(west, renewed) == LEAVES | {issuing.CA}
+    assert described(renewed["keelfs-meta"]["keelfs-meta-0.crt"], tmp_path).name == "west-0"
+
+
+def test_a_pod_gives_out_a_host_only_if_its_certificate_names_it(tmp_path: Path) -> None:
+    for name, text in issue(EAST, {}, NOW_S)["keelfs-meta"].items():
+        (tmp_path / name).write_text(text)
+    node = membership.settings_of("keelfs-meta-2", "storage", tmp_path, "2001:db8::1")
+    assert (node.client_address, node.peer_address) == ("[2001:db8::1]:7420", "keelfs-meta-2.storage.svc:7422")
+    with pytest.raises(ClientError, match=r"does not name other\.example\.org yet"):
+        membership.settings_of("keelfs-meta-2", "storage", tmp_path, "other.example.org")
+
+
 @pytest.fixture
 def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
     """A function that prepares tmp_path/node for the first pod, while no other pod answers."""
@@ -111,7 +207,7 @@ def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
         first = partial(
             membership.FirstPodOptions, values=backups.BackupValues([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key"
         )
-        yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, first(not may_found))
+        yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, first("" if may_found else "earlier"))
 
 
 def test_a_pod_with_an_empty_disk_does_not_create_a_second_cluster(

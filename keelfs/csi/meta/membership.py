@@ -129,8 +129,8 @@ def _bootstrap(data: Path, node: NodeSettings, admin: ClientTlsFiles | None, fir
 
 
 def _restore_or_create(data: Path, node: NodeSettings, first: FirstPodOptions, unfinished: Path) -> str:
-    if first.site.mirror_name and not first.record and not first.values.ticket:
-        raise ClientError("this release begins as a mirror, so it needs a site that owns the data")
+    if (first.site.mirror_name or first.site.rebuild) and not (first.record or first.values.ticket):
+        raise ClientError("the chart's values make this site a mirror, so it needs a site that owns the data")
     if (archive := backups.select_archive(first.values, first.key_file)) is not None:
         _require_empty(data)
         _set_marker(unfinished, present=True)

@@ -59,7 +59,7 @@ async def set_up(
     kubernetes = api.Api.connect("setup")
     try:
         spec = issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days, site or sites.SiteValues())
-        secrets = await _write_secrets(kubernetes, spec)
+        secrets = await write_secrets(kubernetes, spec)
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
         is_new = await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None
@@ -138,7 +138,8 @@ def _add_grants(cluster: AdminClient, status: changelog_pb2.MirrorStatusReply, w
                 owner.add_grant(grants.encode(grant))
 
 
-async def _write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> issuing.Secrets:
+async def write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> issuing.Secrets:
+    """Create or update the Secrets, and return their contents. Raises ClientError."""
     objects = {name: manifest for name in spec.secrets if (manifest := await kubernetes.get(api.SECRET, name, spec.namespace))}
     existing = {name: secret.values(manifest) for name, manifest in objects.items()}
     try:

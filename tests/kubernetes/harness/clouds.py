@@ -67,7 +67,7 @@ def connect(east: Cloud, west: Cloud) -> None:
         )
         site.run("ip", "-batch", "-", stdin="\n".join(commands))
         site.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-        site.run("iptables", "--table=nat", "--append=POSTROUTING", f"--out-interface={_LINK}", "--jump=MASQUERADE")
+        site.run("iptables", "--table=nat", "--append=POSTROUTING", "--out-interface", _LINK, "--jump=MASQUERADE")
         control_plane.start_minio(site, "cloud-store", cloud.address, cloud.keys)
 
 
