@@ -44,12 +44,12 @@ class Cloud:
     @contextlib.contextmanager
     def without_store_of(self, other: Cloud) -> Iterator[None]:
         """Drop all packets from this cloud's nodes and pods to the other cloud's store."""
-        rule = ("FORWARD", "--destination", other.address, "--protocol=tcp", "--dport=9000", "--jump=DROP")
-        self.cluster.site.run("iptables", "--insert", *rule)
+        rule = ("FORWARD", "-d", other.address, "-p", "tcp", "--dport", "9000", "-j", "DROP")
+        self.cluster.site.run("iptables", "-I", *rule)
         try:
             yield
         finally:
-            self.cluster.site.run("iptables", "--delete", *rule)
+            self.cluster.site.run("iptables", "-D", *rule)
 
 
 def connect(east: Cloud, west: Cloud) -> None:
@@ -67,7 +67,7 @@ def connect(east: Cloud, west: Cloud) -> None:
         )
         site.run("ip", "-batch", "-", stdin="\n".join(commands))
         site.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-        site.run("iptables", "--table=nat", "--append=POSTROUTING", "--out-interface", _LINK, "--jump=MASQUERADE")
+        site.run("iptables", "-t", "nat", "-A", "POSTROUTING", "-o", _LINK, "-j", "MASQUERADE")
         control_plane.start_minio(site, "cloud-store", cloud.address, cloud.keys)
 
 
