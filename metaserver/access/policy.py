@@ -114,6 +114,8 @@ class Policy:
         A token, even an administrator's, only gets the grants with which it could mount `volume` (by default the token's own
         volume). Raises Denied if there are none.
         """
+        if caller.mirror is not None:
+            self.require_writing_mirror(caller.mirror)
         if (limit := caller.limit) is None:
             return self.grants(caller)
         if not self._is_unexpired(caller) or self._is_revoked(caller):
@@ -184,6 +186,14 @@ class Policy:
         raise Denied(
             f"{mirror.name or 'this client'} does not have the role mirror at the source; add it with `keelfs grant add`"
         )
+
+    def require_writing_mirror(self, mirror: RemoteCaller) -> None:
+        """Raise Denied unless the caller is a mirror that may forward its clients' admin calls."""
+        if (mode := self.mirror_mode(mirror)) is not Mode.READ_WRITE:
+            raise Denied(
+                f"the mirror's grant ({mirror.name}) is {mode}, so it forwards no changes; ask its source, or have an "
+                "administrator replace the grant with `keelfs grant add`"
+            )
 
     def _denial_message(self, caller: RemoteCaller, volume: str, path: bytes) -> str:
         if not caller.name:

@@ -31,6 +31,7 @@ from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.leader.mirror_state import MirrorState
+from keelfs.metaserver.mirror.mirror_writes import owner_only
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
@@ -117,8 +118,7 @@ class AdminPortService:
     def _owner_state(self) -> LeaderState:
         """Return the leader's state, for calls that a mirror cannot answer. Raises AdminError on a mirror or a follower."""
         if isinstance(leader_state := self._leader_state(), MirrorState):
-            message = f"this is a mirror; ask the cluster that owns the data, with --admin {leader_state.source.source}"
-            raise AdminError(errno.EROFS, "mirror", message)
+            raise AdminError(errno.EROFS, "mirror", owner_only(leader_state.source.source))
         return leader_state
 
     def _original_catalog(self) -> Original:

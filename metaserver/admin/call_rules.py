@@ -34,6 +34,10 @@ class CallRule(NamedTuple):
     awaits_proxies: bool = False  # the reply waits until the proxies have applied the change, because it affects mounts
     public: bool = False  # the call accepts a token, and any node relays the call to the volume's Raft group
     at_leader: bool = False  # for a public call: relay it to the leader of that Raft group
+    # A mirror forwards this unary call to the owner (forwarding.py). Calls that change grants, volumes or the cluster are not
+    # forwarded, because a mirror's key must not be able to make them.
+    forwarded: bool = False
+    mirror_can_answer: bool = False  # for a forwarded call that only reads: the mirror answers if the owner does not
 
 
 def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
@@ -124,11 +128,8 @@ META: Final = frozenset(f"Meta.{method.name}" for method in meta_service_pb2.DES
 
 RULES: Final[dict[str, CallRule]] = {
     **dict.fromkeys(META, CallRule(_MOUNT, public=True, at_leader=True)),
-    **_rows(
-        "Admin",
-        "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant",
-        CallRule(logged=True, awaits_proxies=True),
-    ),
+    **_rows("Admin", "DestroyVolume AddGrant RevokeGrant", CallRule(logged=True, awaits_proxies=True)),
+    **_rows("Admin", "Restore RestoreSnapshot SetJunction", CallRule(logged=True, awaits_proxies=True, forwarded=True)),
     **_rows("Admin", "CreateVolume Repair Finalize KeepLeadership", CallRule(logged=True)),
     **_rows(
         "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
@@ -140,8 +141,8 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "MoveVolume AbortMove GetMove MoveStep Introduce", CallRule()),
     **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
     "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
-    "Admin.RevokeToken": CallRule(_MOUNT, awaits_proxies=True),
-    "Admin.MissingCopies": CallRule(_MOUNT),
+    "Admin.RevokeToken": CallRule(_MOUNT, awaits_proxies=True, forwarded=True),
+    "Admin.MissingCopies": CallRule(_MOUNT, forwarded=True),
     "Admin.ReleaseBallast": CallRule(logged=True),
     "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
@@ -152,16 +153,18 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR),
     "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR),
-    "Admin.RecallFiles": CallRule(_MOUNT),
+    "Admin.RecallFiles": CallRule(_MOUNT, forwarded=True),
     "Admin.Scan": CallRule(_MOUNT),
     "Admin.SaveImage": CallRule(_MIRROR, logged=True),
     "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary ListJunctions ReadSnapshots", CallRule(_MOUNT)),
-    **_rows("Admin", "GetQuota ListQuotas SetQuota", CallRule(_MOUNT, public=True, at_leader=True)),
-    **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, awaits_proxies=True)),
+    **_rows("Admin", "GetQuota ListQuotas", CallRule(_MOUNT, public=True, at_leader=True)),
+    "Admin.SetQuota": CallRule(_MOUNT, public=True, at_leader=True, forwarded=True),
+    **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, awaits_proxies=True, forwarded=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", CallRule(_OPERATOR)),  # an operator gets no paths
-    **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, awaits_proxies=True)),
-    **_rows("Admin", "ListPolicies PreviewPolicy", CallRule(_MOUNT)),
+    **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, awaits_proxies=True, forwarded=True)),
+    "Admin.ListPolicies": CallRule(_MOUNT, forwarded=True, mirror_can_answer=True),  # only the owner knows the last passes
+    "Admin.PreviewPolicy": CallRule(_MOUNT),
     "Changelog.Follow": CallRule(_MIRROR),
     "Changelog.Sync": CallRule(_MOUNT, public=True, at_leader=True),
     "Changelog.Watch": CallRule(_MOUNT, public=True),
@@ -180,6 +183,7 @@ RULES: Final[dict[str, CallRule]] = {
 }
 
 PUBLIC: Final = frozenset(method for method, rule in RULES.items() if rule.public)
+FORWARDED: Final = frozenset(method for method, rule in RULES.items() if rule.forwarded)
 #: The calls that the first Raft group answers.
 OF_CATALOG: Final = frozenset(
     _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())

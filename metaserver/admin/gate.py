@@ -6,6 +6,7 @@ gate.
 
 A dashboard sends its visitor's login and address with each call. The call then runs under the visitor's grants and name.
 A call with a token runs under the token alone, whatever certificate or token has opened its connection.
+A call that a mirror forwards runs under the grants and the name of the mirror's client.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from keelfs.metaserver.admin.call_rules import (
     calls_in,
     volume_named,
 )
+from keelfs.metaserver.admin.forwarding import Forwarding
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import addresses, referrals
@@ -84,6 +86,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         self.connections: Final[dict[str, AdminConnection]] = {}
         self._policy = resources.policy
         self.relay: Final = relay.Relay(resources.config.tls)
+        self._forwarding = Forwarding(resources, leadership)
         self._running = CallShares()
         self._running_meta = CallShares()
         self._running_watches = CallShares()
@@ -113,6 +116,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     _decode_each(method, handler, requests) if handler.request_streaming else _decode(method, handler, raw)
                 )
                 caller = relay.original_caller(self._policy, caller, metadata)
+                caller = self._forwarding.client_of(caller, method, metadata)
                 caller = self._authenticate(caller, metadata.get(relay.TOKEN_KEY), volume_named(method, request))
                 if caller.token is not None and (method not in PUBLIC or ADDRESS_KEY in metadata):
                     raise Denied(f"a token is not valid for this call of {method}; use a client certificate")
@@ -122,7 +126,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 self._count(method, caller, calls_in(request), cleanup)
                 grants = await self._authorize(method, caller, request)
                 call = self._call(method, request, caller, grants, context)
-                connection.on_authorized(caller)
+                connection.on_authorized(caller.mirror or caller)
                 route = None if handler.request_streaming else self._route(method, request, call.grants, metadata)
                 if handler.response_streaming and not caller.insecure:
                     cleanup.callback(self._reviews.start(self._review(call, connection)).cancel)
@@ -131,6 +135,12 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 async with call.interruptible():
                     if route is not None:
                         await self.relay.forward(route, path, raw, metadata, call)
+                    elif caller.mirror is not None:
+                        self._forwarding.require_source_of(metadata)
+                        await self._answer(method, handler, request, call)
+                        await call.send(self._forwarding.receipt())
+                    elif (reply := await self._forwarding.reply_to(method, path, raw, metadata, call)) is not None:
+                        await call.send(reply)
                     else:
                         await self._answer(method, handler, request, call)
         except (Denied, AdminError) as error:
@@ -179,7 +189,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
 
         try:
-            return replace(tokens.bearer_of(self._policy, caller, token.strip(), volume), relay=caller.relay)
+            bearer = tokens.bearer_of(self._policy, caller, token.strip(), volume)
+            return replace(bearer, relay=caller.relay, mirror=caller.mirror)
         except Denied as refusal:
             raise Unauthenticated(str(refusal), refusal.bearer if isinstance(refusal, DeniedToken) else caller) from refusal
 

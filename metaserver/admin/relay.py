@@ -29,11 +29,13 @@ if TYPE_CHECKING:
     from keelfs.tls.contexts import PemBytes, TlsFiles
 
 CALLER_KEY: Final = "keelfs-caller"  # the original caller's address, a space, and its identity
+CLIENT_KEY: Final = "keelfs-client"  # the same of a mirror's client, in a call that the mirror forwards (forwarding.py)
+POSITION_KEY: Final = "keelfs-mirror-position"  # that mirror's position in history, in hexadecimal
 TOKEN_KEY: Final = "authorization"
 HOPS_KEY: Final = "keelfs-hops"  # one character for each node that has relayed the call
 HOPS_MAX: Final = 3  # to the first Raft group, to the volume's group, and to its leader
 _CHECK_S: Final = 0.25
-_OPTIONS: Final = (
+OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 2000),  # this limits how long connecting may take
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -73,10 +75,10 @@ class Relay:
 
     async def forward(self, route: Route, path: str, request: bytes, metadata: Mapping[str, str], call: Call) -> None:
         """Make the call at another node, and write its serialized replies. Raises AdminError."""
-        onward = _onward(call.caller.dashboard or call.caller, metadata)
+        onward = _onward(call.caller.dashboard or call.caller.mirror or call.caller, metadata)
         for address in sorted(route.addresses, key=lambda address: self._failed_s.get(address, 0.0)):
             if (key := (address, certificates(self._tls))) not in self._channels:
-                self._channels[key] = open_channel(*key, _OPTIONS)
+                self._channels[key] = open_channel(*key, OPTIONS)
             method: Any = self._channels[key].unary_stream(path)
             try:
                 return await _copy_replies(method(request, metadata=onward), route, call)
@@ -87,8 +89,15 @@ class Relay:
                 if not is_unavailable or "keelfs-reason" in trailers:
                     await call.abort(error.code(), text, tuple(trailers.items()))
                 if NOT_SENT not in text:
-                    raise _interrupted(f"the connection to the node at {address} broke") from error
+                    raise interrupted(f"the connection to the node at {address} broke") from error
         raise AdminError(errno.EAGAIN, "not-leader", f"this node cannot reach {' or '.join(route.addresses)}; try again")
+
+
+def describe(caller: RemoteCaller) -> str:
+    """Return a caller's address and identity, for another node."""
+    # Do not forward the identity of a token's bearer. An identity alone does not carry the token's limit, so it would get all
+    # grants of its name.
+    return f"{caller.address} {caller.identity if caller.token is None else ''}".strip()
 
 
 def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str, str]]:
@@ -96,11 +105,8 @@ def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str
     hops = metadata.get(HOPS_KEY, "") if caller.relay is not None else ""
     if len(hops) >= HOPS_MAX:
         raise AdminError(errno.EAGAIN, "unavailable", "the nodes do not agree yet on which of them has to answer; try again")
-    onward = [(key, metadata[key]) for key in (ADDRESS_KEY, LOGIN_KEY, TOKEN_KEY) if key in metadata]
-    # Do not forward the identity of a token's bearer. An identity alone does not carry the token's limit, so it would get all
-    # grants of its name.
-    identity = caller.identity if caller.token is None else ""
-    onward.append((CALLER_KEY, f"{caller.address} {identity}".strip()))
+    onward = [(key, metadata[key]) for key in (ADDRESS_KEY, LOGIN_KEY, TOKEN_KEY, CLIENT_KEY, POSITION_KEY) if key in metadata]
+    onward.append((CALLER_KEY, describe(caller)))
     return [*onward, NO_RELAY if RELAY in metadata.items() else (HOPS_KEY, hops + "+")]
 
 
@@ -115,7 +121,7 @@ async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
         if route.is_current():
             alarm.set(_CHECK_S)
         else:
-            call.interrupt(_interrupted("the leader has changed"))
+            call.interrupt(interrupted("the leader has changed"))
 
     alarm = Alarm(check_route)
     try:
@@ -127,5 +133,6 @@ async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
         replies.cancel()
 
 
-def _interrupted(reason: str) -> AdminError:
+def interrupted(reason: str) -> AdminError:
+    """Return the error for a call whose outcome is unknown."""
     return AdminError(errno.EAGAIN, "no-quorum", f"{reason}, and the command may have taken effect; check before you repeat it")

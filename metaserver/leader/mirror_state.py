@@ -44,7 +44,7 @@ class MirrorState(ElectedState):
 
     def __init__(self, resources: ServerResources, source: mirror.Mirror) -> None:
         why_read_only = f"this is a mirror of {source.source}; {_READ_ONLY}"
-        super().__init__(resources, MirrorWrites(resources, why_read_only), self._local_sessions(resources))
+        super().__init__(resources, MirrorWrites(resources, source.source, why_read_only), self._local_sessions(resources))
         self.source: Final = source
         self.follower: Final = Follower(resources)
         self.lag: Final = OwnLag(resources, source, self.follower)

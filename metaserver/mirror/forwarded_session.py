@@ -28,6 +28,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.declaration import Depends, Does
 from keelfs.core.operations import requests_that, requests_with
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.call_rules import FORWARDED
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -108,6 +109,7 @@ class ForwardedSession:
         self._waiters_by_request: dict[int, list[Reached]] = {}
         self._own_ids = itertools.count(_OWN_ID)
         self._holds = SourceHolds()
+        self._calls_source = False  # the source answers the current admin call
         self._sent_s = 0.0
         self._received = 0
         self._silent_s = 0
@@ -166,7 +168,12 @@ class ForwardedSession:
         for raw in requests:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
-            if kind is None or (kind in LOCAL_KINDS and (guard is None or guard.allows(request, kind))):
+            if kind == "admin_call" and request.admin_call.method:  # without a method, it continues the last call
+                self._calls_source = self._source is not None and f"Admin.{request.admin_call.method}" in FORWARDED
+            if kind == "admin_call" and self._calls_source:
+                source_frame.requests.append(raw)
+                forwarded_count += 1
+            elif kind is None or (kind in LOCAL_KINDS and (guard is None or guard.allows(request, kind))):
                 local_requests.append(raw)
             else:
                 source_frame.requests.append(self._expect_read(request, kind) if kind in LOCAL_KINDS else raw)

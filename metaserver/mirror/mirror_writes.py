@@ -11,12 +11,18 @@ from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.resources import ServerResources
 
 
-class MirrorWrites(Writes):
-    """Refuses changes with `reason`. The changes of mounts go to the source instead (forwarded_session.py)."""
+def owner_only(source: str) -> str:
+    """Return the refusal of an admin call that a mirror cannot answer."""
+    return f"this is a mirror; ask the cluster that owns the data, whose admin address (--admin of a command) is {source}"
 
-    def __init__(self, resources: ServerResources, reason: str) -> None:
+
+class MirrorWrites(Writes):
+    """Refuses changes, those of local sessions with `reason`. Other sessions belong to the source (forwarded_session.py)."""
+
+    def __init__(self, resources: ServerResources, source: str, reason: str) -> None:
         super().__init__(resources.replicator, resources.store, resources.time.steady_ns)
         self._refusal = Result(errno.EROFS, reason)
+        self._call_refusal = Result(errno.EROFS, owner_only(source))
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER, *, overtakes: bool = False) -> None:
         if type(item.op) is ops.EndMirror:
@@ -25,4 +31,4 @@ class MirrorWrites(Writes):
             done(self._refusal)
 
     async def call(self, op: ops.Op, *, overtakes: bool = False, can_wait: bool = False, by: str = "") -> Result:
-        return await super().call(op, by=by) if type(op) is ops.EndMirror else self._refusal
+        return await super().call(op, by=by) if type(op) is ops.EndMirror else self._call_refusal

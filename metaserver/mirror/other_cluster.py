@@ -20,7 +20,7 @@ from keelfs.metaserver.errors import MetaserverError
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protocol.grpc_errors import trailers_of
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
-from keelfs.protos.referral import RELAY, RELAY_S
+from keelfs.protos.referral import NO_RELAY, RELAY, RELAY_S
 
 if TYPE_CHECKING:
     from keelfs.tls.contexts import PemBytes, TlsFiles
@@ -66,6 +66,7 @@ class CallFailed(MetaserverError):
             text = "it did not answer in time"
         super().__init__(text)
         self.code = error.code()
+        self.trailers = trailers
         self.reason = str(trailers.get("keelfs-reason", ""))
         self.leader = str(trailers.get("keelfs-leader", ""))
         errno_text = str(trailers.get("keelfs-errno", ""))
@@ -143,9 +144,17 @@ class OtherCluster:
     """A client for another cluster. Always call `aclose` when done.
 
     `source` has the admin addresses of its nodes, separated by commas. `stub` is the gRPC stub class of the service to call.
+    `options` are further options of the gRPC channels.
     """
 
-    def __init__(self, source: str, tls: TlsFiles | None, stub: Any = changelog_pb2_grpc.MirrorStub) -> None:
+    def __init__(
+        self,
+        source: str,
+        tls: TlsFiles | None,
+        stub: Any = changelog_pb2_grpc.MirrorStub,
+        options: Sequence[tuple[str, int]] = (),
+    ) -> None:
+        self._options = options
         self._stub = stub
         self.source = source
         self.leader = ""  # the node that answered last
@@ -167,7 +176,7 @@ class OtherCluster:
             return channel
         if channel is not None:
             self._replaced.append(channel)
-        channel = open_channel(node, pem)
+        channel = open_channel(node, pem, self._options)
         self._channels[node] = (pem, channel)
         return channel
 
@@ -205,6 +214,15 @@ class OtherCluster:
             return await getattr(self._stub(self._channel_to(node)), method)(
                 request, timeout=timeout_s, metadata=(RELAY,) * relay
             )
+        except grpc.aio.AioRpcError as error:
+            raise CallFailed(error) from error
+
+    async def call_serialized(self, path: str, request: bytes, metadata: Sequence[tuple[str, str]]) -> list[bytes]:
+        """Make one call to the leader that `call` has just found, and return its replies. Raises CallFailed."""
+        route = RELAY if time.monotonic() < self._relays_until_s else NO_RELAY
+        method: Any = self._channel_to(self.leader).unary_stream(path)
+        try:
+            return [reply async for reply in method(request, metadata=(*metadata, route))]
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 

@@ -17,7 +17,7 @@ import pytest
 from _pytest.mark import ParameterSet
 
 from tests.kit.real import bursts, suspensions
-from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.inode_flags import set_flags
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.stores.class_server import PRICES, bucket_with_classes
@@ -356,6 +356,34 @@ def test_a_mirrors_mount_can_write_when_it_reaches_only_a_follower(home: Path) -
         (far / "new").write_bytes(b"through the tunnel")
         sync_file_system(far)
         assert (place.there / "new").read_bytes() == b"through the tunnel"
+
+
+@pytest.mark.full
+def test_commands_change_a_volume_through_a_mirror_before_and_after_it_moves(home: Path) -> None:
+    with Stage(home, raft_groups=2) as stage:
+        stage.start()
+        mirror = start_mirror(stage, "mirror")
+        far = stage.cluster.mount("far", url=mirror.url)
+        for group in (2, 1):
+            place = stage.place(f"group{group}")
+            url, file = f"{mirror.url}/{place.name}", far / place.name / "file"
+            wait_for(file.exists, "the file to reach the mirror")
+            stage.run("volume", "move", stage.cluster.url, "--group", group)
+            stage.run("quota", "set", url, "--inodes", 50)
+            assert stage.json("quota", "get", file.parent)["limits"]["inodes"] == 50
+            stage.run("policy", "set", url, "remove unused=3650d", "--yes")
+            assert stage.json("policy", "run", url)[0]["last_pass"]
+            stage.run("file", "recall", file)
+            stage.run("snapshot", "create", url, "before")
+            stage.run("file", "remove", f"{url}/file")
+            assert not file.exists()
+            stage.run("trash", "restore", url, "file")
+            place.check()
+            file.write_bytes(b"changed")
+            with mirror.admin() as client:  # as the dashboard does
+                client.restore_snapshot(VOLUME, place.name.encode(), b"before")
+            assert file.read_bytes() == place.contents
+        stage.assert_consistent()
 
 
 @pytest.mark.full

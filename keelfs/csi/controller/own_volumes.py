@@ -69,8 +69,16 @@ async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> Non
             raise CsiError(StatusCode.UNAVAILABLE, message) from error
 
 
+def _require_owner(admin: AdminClient, advice: str) -> None:
+    """Refuse at a mirror, which has no right to create or destroy volumes."""
+    if admin.mirror_status().is_mirror:
+        message = f"these servers are a mirror, which cannot create or destroy a claim's own volume; {advice}"
+        raise CsiError(StatusCode.FAILED_PRECONDITION, message)
+
+
 def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) -> None:
     name, parameters = request.handle.volume, request.parameters
+    _require_owner(admin, "use a StorageClass with `volume` instead of `store`, or create the claim at the mirror's source")
     volume = find_volume(admin, name)
     if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != parameters.store:
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {name} exists with another store; use another name")
@@ -97,6 +105,7 @@ def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     """
     if (volume := find_volume(admin, name)) is None:
         return
+    _require_owner(admin, f"run `keelfs volume destroy` for {name} at the mirror's source, or switch over to this site")
     try:
         admin.destroy_volume(name, force=False, check_only=True)
     except ClientError as error:

@@ -26,7 +26,7 @@ from tests.system.whole.world import MOUNTS, RECOVERY_S
 def switch_over_and_back(step: Step) -> None:
     """Switch over to the mirror and back, while the mounts keep their open files and journals.
 
-    After each switchover, either site alone must have everything.
+    The quota is set through the site that is the mirror then. After each switchover, either site alone must have everything.
     """
     world = step.world
     world.forget_backups()
@@ -34,7 +34,7 @@ def switch_over_and_back(step: Step) -> None:
     proxied = world.cluster.mount("proxied", "--prefer-node", world.cluster.place(follower).listen)
     for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
         area, limit = step.pick(AREAS), step.rng.randint(100, 999) << 30
-        step.command("quota", "set", _url_at(old, step, world.url(area)), "--bytes", f"{limit}B", is_logged=False)
+        step.command("quota", "set", _url_at(new, step, world.url(area)), "--bytes", f"{limit}B", is_logged=False)
         changelog.compare(step, old)
         changelog.stay(step, step.rng.sample(world.readers, len(world.readers) - 1))
         _work(step)

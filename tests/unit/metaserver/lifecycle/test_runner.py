@@ -312,7 +312,7 @@ async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp
         assert await run(source, b"a") == (1, {})
         await equal(source, copy)
         async with admin_connection(copy) as call:
-            assert (await call("Admin.RunPolicies", volume="vol")).reason == "mirror"
+            await call.ok("Admin.RunPolicies", volume="vol", path=b"a")  # the source runs it
         await promote(copy)
         assert await run(copy, b"b") == (1, {})
 

@@ -28,6 +28,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.referral import RELAY
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_client
+from keelfs.tls.contexts import TlsFiles
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, patient, site, stat_root
@@ -44,7 +45,7 @@ def cut_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make connections of admin clients and other clusters to the leader fail."""
     leader, connect, open_channel = site.leader.admin, socket.create_connection, other_cluster.open_channel
     monkeypatch.setattr(socket, "create_connection", lambda to, *_: connect((to[0], 1) if leader.endswith(f":{to[1]}") else to))
-    monkeypatch.setattr(other_cluster, "open_channel", lambda to, pem: open_channel(CLOSED if to == leader else to, pem))
+    monkeypatch.setattr(other_cluster, "open_channel", lambda to, *rest: open_channel(CLOSED if to == leader else to, *rest))
 
 
 @contextlib.contextmanager
@@ -101,6 +102,20 @@ async def test_a_relayed_call_has_the_callers_rights_and_only_nodes_may_relay(si
             eve.metadata = ((relay.CALLER_KEY, "127.0.0.1 admin"), *relayed)
             with pytest.raises(ClientError, match="cannot make calls for others"):
                 await asyncio.to_thread(eve.own_grants)
+
+
+async def test_a_follower_relays_a_mirrors_call_under_the_rights_of_the_mirrors_client(site: Site) -> None:
+    request = admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume=site.volume), inodes=1000).SerializeToString()
+    with admin_client(site) as admin, admin_client(site, "far"):
+        await asyncio.to_thread(admin.add_grant, json.dumps({"name": "far", "role": "mirror"}))
+    tls, path = TlsFiles.of(site.leader.data.parent / "certs", "far"), "/keelfs.admin.v1.Admin/SetQuota"
+    async with contextlib.aclosing(other_cluster.OtherCluster(f"{site.leader.admin},{site.followers[0].admin}", tls)) as owner:
+        await owner.call("Status", changelog_pb2.MirrorStatusRequest())
+        reply, receipt = await owner.call_serialized(path, request, [(relay.CLIENT_KEY, "127.0.0.1 admin")])
+        assert admin_pb2.Quota.FromString(reply).limits.inodes == 1000
+        assert int.from_bytes(receipt)
+        with pytest.raises(other_cluster.CallFailed, match="nobody has no grant"):
+            await owner.call_serialized(path, request, [(relay.CLIENT_KEY, "127.0.0.1 nobody")])
 
 
 async def test_an_admin_call_is_retried_if_the_follower_could_not_relay_it(site: Site, monkeypatch) -> None:
