@@ -165,6 +165,23 @@ def test_a_lost_sidecar_mount_is_replaced_and_an_abandoned_one_is_removed(kubern
 
 
 @pytest.mark.full
+def test_a_container_with_a_read_only_volume_mount_gets_the_new_sidecar_mount_when_it_restarts(kubernetes, team):
+    wait = "until [ -e /tmp/end ]; do sleep 0.2; done"
+    main = container("main", wait, {}, {"mountPath": "/view", "readOnly": True})
+    team.pod("app", "data", containers=[main], restartPolicy="Always")
+    team.wait_ready("app")
+    team.sh("app", "echo kept >/data/file; sync /data/file /data", container="main")
+    signal_containers(kubernetes, team, "KILL", FILE_SYSTEM, MOUNTER)()
+    team.exec("app", "touch", "/tmp/end", container="main", check=False)
+    team.wait("pod", "app", lambda pod: (now := pod["status"]["containerStatuses"][0])["restartCount"] and now["ready"])
+    assert team.sh("app", "cat /data/file /view/file", container="main") == "kept\nkept"
+    assert "Read-only" in team.exec("app", "touch", "/view/file", container="main", check=False).stderr
+    pod = team.get("pod", "app")
+    team.delete("pod", "app")
+    assert not mounts_of(kubernetes, pod)
+
+
+@pytest.mark.full
 def test_sidecars_support_sub_paths_and_read_only_and_ephemeral_claims(team):
     team.claim("fixed")
     volumes = [

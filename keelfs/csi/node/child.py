@@ -15,6 +15,8 @@ import os
 import stat
 import sys
 
+DEAD = (errno.ENOTCONN, errno.ECONNABORTED, errno.ECONNREFUSED)  # the errors of a mount that has lost its connection
+
 # The numbers are the same on all architectures. mount_setattr(2) needs Linux 5.12.
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
 _AT_FDCWD, _AT_EMPTY_PATH = -100, 0x1000
@@ -49,6 +51,31 @@ def remove(target: str) -> None:
         raise OSError(code, os.strerror(code))
     with contextlib.suppress(FileNotFoundError):
         os.rmdir(target)
+
+
+def remove_broken(targets: list[str]) -> None:
+    """Remove those of the kubelet's binds whose mount is dead or whose file is gone.
+
+    The kubelet may bind there again at any time. So each bind is examined and unmounted through the same descriptor.
+    """
+    for target in targets:
+        with contextlib.suppress(FileNotFoundError):
+            while _is_broken(bound := os.open(target, os.O_PATH | os.O_NOFOLLOW)):
+                if _libc.umount2(f"/proc/self/fd/{bound}".encode(), _MNT_DETACH) != 0:
+                    raise OSError(code := ctypes.get_errno(), os.strerror(code))
+                # A container that is just starting must not get the empty mountpoint. This fails if another bind is there.
+                with contextlib.suppress(OSError):
+                    (os.rmdir if os.path.isdir(target) else os.unlink)(target)
+            os.close(bound)
+
+
+def _is_broken(file: int) -> bool:
+    try:
+        os.fstatvfs(file)  # the kernel may answer fstat from its cache, even for a dead mount
+        os.fstat(file)
+    except OSError as error:
+        return error.errno in (*DEAD, errno.ESTALE)
+    return False
 
 
 def usage(root: str, path: str) -> list[int]:

@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
@@ -53,8 +54,8 @@ _AFTER_ERROR_S: Final = 2.0
 _PROBE_S: Final = 2.0
 _RECREATED: Final = (
     "the mount pod and the driver were lost at the same time, so the volume was mounted again, and unsynced changes "
-    "may be lost. If the container gets 'Transport endpoint is not connected', delete this pod. With mountPropagation: "
-    "HostToContainer, containers get the new mount without a restart"
+    "may be lost. If the container gets 'Transport endpoint is not connected', restart it or delete this pod. With "
+    "mountPropagation: HostToContainer, a volumeMount without a subPath gets the new mount without a restart"
 )
 
 _log = get_logger(__name__)
@@ -141,6 +142,27 @@ class NodeMount:
         if target in staged.targets and not self.is_bound(target):
             await ChildCall(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
 
+    async def free_sub_paths(self, target: str, *, only_dead: bool = False) -> bool:
+        """Remove the broken binds that the kubelet has made for the subPaths of a target. Returns False after an error.
+
+        The kubelet does not restart a container while it cannot stat its old bind. But it makes a missing bind again, and
+        resolves the tenant's path safely. With `only_dead`, binds of the current mount are not accessed.
+        """
+        pod, _, _ = target.rpartition("/volumes/kubernetes.io~csi/")
+        pattern = re.compile(rf"{re.escape(pod)}/volume-subpaths/[^/]+/[^/]+/\d+")  # VOLUME/CONTAINER/INDEX
+        mounts = list(mount_table.mounts(type_prefix=mount_table.FS_TYPE))
+        devices = {mount.device for mount in mounts if mount.path == target}
+        if only_dead and self._mounted is not None:
+            devices.discard(self._mounted.device)
+        binds = {mount.path: mount.device for mount in mounts if pattern.fullmatch(mount.path)}
+        try:
+            if paths := [path for path, device in binds.items() if device in devices]:
+                await ChildCall(child.remove_broken, paths).result()
+        except ClientError as error:
+            _log.warning("cannot check the binds of subPaths", target=target, why=str(error))
+            return False
+        return True
+
     async def warn(self, reason: str, message: str) -> None:
         """Log a warning, and post it as an event on each application pod."""
         _log.warning(message, reason=reason, mount=self.home.name)
@@ -208,7 +230,7 @@ class NodeMount:
         try:
             await self._probe.result()
         except ClientError as error:
-            return error.errno in (errno.ENOTCONN, errno.ECONNABORTED, errno.ECONNREFUSED)
+            return error.errno in child.DEAD
         return False
 
     async def _mount(self) -> None:
@@ -243,6 +265,8 @@ class NodeMount:
             except ClientError as error:
                 _log.warning("cannot bind a volume again", target=target, why=str(error))
                 self._must_rebind |= error.errno != errno.ENOENT
+        for _, target in targets:
+            self._must_rebind |= not await self.free_sub_paths(target, only_dead=True)
         if dead:
             await self.warn("MountRecreated", _RECREATED)
 

@@ -257,6 +257,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 ]
                 for unit, (total, used, free) in ((csi.VolumeUsage.BYTES, numbers[:3]), (csi.VolumeUsage.INODES, numbers[3:])):
                     response.usage.add(unit=unit, total=total, used=used, available=free)
+                # The file of a subPath may be gone for good. The kubelet makes this call every minute for each pod.
+                await mount.free_sub_paths(path)
             except ClientError as error:
                 problem = f"the volume fails: {error}. Check the metadata servers, the grant, and the log of {mount.record.pod}"
                 if path in staged.targets and staged.targets[path].pod:

@@ -154,7 +154,30 @@ class Scene:
         self.call_until_ok("UnstageVolume", volume)
 
     def target(self, volume: str = "a", pod: str = "p1") -> Path:
-        return self.directory / "pods" / pod / volume / "mount"
+        return self.directory / "pods" / pod / "volumes/kubernetes.io~csi" / volume / "mount"
+
+    def bind_sub_path(self, path: str, place: str, volume: str = "a", pod: str = "p1") -> Path:
+        """Prepare a subPath for the start of a container, as the kubelet's `prepareSubpathTarget` does, and return its bind.
+
+        `place` is CONTAINER/INDEX. Raises OSError where the kubelet reports "failed to prepare subPath".
+        """
+        source, bind = self.target(volume, pod) / path, self.directory / "pods" / pod / "volume-subpaths" / volume / place
+        if str(bind) in self.mounts():
+            if os.path.samestat(bind.lstat(), source.lstat()):
+                return bind
+            subprocess.run(["umount", "--no-canonicalize", bind], check=True)
+        bind.parent.mkdir(parents=True, exist_ok=True)
+        if source.is_dir():
+            bind.mkdir(exist_ok=True)
+        else:
+            bind.write_bytes(b"")
+        subprocess.run(["mount", "--bind", source, bind], check=True)
+        return bind
+
+    def clean_sub_paths(self) -> None:
+        for path in reversed(self.mounts()):
+            if "/volume-subpaths/" in path:
+                subprocess.run(["umount", "--no-canonicalize", path], check=True)
 
     def pods(self) -> list[dict[str, Any]]:
         pods = []
@@ -175,7 +198,7 @@ class Scene:
         return [path for path in (line.split()[4] for line in mount_lines()) if path.startswith(f"{self.directory}/")]
 
     def leftovers(self) -> list[object]:
-        targets = [pod for pod in self.directory.glob("pods/*/*") if "mount" in os.listdir(pod)]
+        targets = [pod for pod in self.directory.glob("pods/*/volumes/*/*") if "mount" in os.listdir(pod)]
         return [*self.mounts(), *self.pods(), *targets, *self.plugin.glob("mounts/*"), *self.directory.glob("keys/*")]
 
 

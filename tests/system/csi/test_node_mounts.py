@@ -147,6 +147,51 @@ def test_a_mount_that_lost_its_descriptor_is_recreated_in_running_containers(sce
     scene.leave("a", "p1", "p2")
 
 
+def test_containers_with_sub_paths_can_restart_after_their_mount_was_recreated(scene: Scene) -> None:
+    (scene.shared / "a/dir").mkdir()
+    (scene.shared / "a/dir/note").write_text("hello")
+    scene.use()
+    scene.call("PublishVolume", "a", "p2", readonly=True)
+    mounts = {"main/0": "dir", "main/1": "dir/note", "second/10": "dir", "second/11": "."}
+
+    def start_containers() -> None:
+        for pod in ("p1", "p2"):
+            for place, path in mounts.items():
+                bind = scene.bind_sub_path(path, place, pod=pod)
+                assert (bind / os.path.relpath("dir/note", path)).read_text() == "hello"
+                assert bool(os.statvfs(bind).f_flag & os.ST_RDONLY) == (pod == "p2")
+
+    start_containers()
+    for losses in (1, 2):
+        scene.kill_driver()
+        scene.kill_pods()
+        scene.start()
+        wait_for(lambda: scene.events().count("p2 MountRecreated") == losses, "the event")  # noqa: B023
+        start_containers()
+    scene.clean_sub_paths()
+    scene.leave("a", "p1", "p2")
+
+
+def test_a_container_can_restart_after_the_replaced_file_of_its_sub_path_is_deleted(scene: Scene) -> None:
+    """The trash does not keep the old file forever, and some volumes have none."""
+    for name in ("replaced", "kept"):
+        (scene.shared / "a" / name).write_text("v1")
+    scene.use()
+    replaced, kept = scene.bind_sub_path("replaced", "main/0"), scene.bind_sub_path("kept", "main/1")
+    scene.cluster.keelfs("file", "remove", scene.shared / "a/replaced", "--skip-trash", "--wait")
+    (scene.shared / "a/replaced").write_text("v2")
+
+    def is_stale() -> bool:
+        return b"Stale" in subprocess.run(["stat", replaced], capture_output=True, check=False, env={}).stderr
+
+    wait_for(is_stale, "the end of the old file")
+    assert not scene.call("GetVolumeStats").volume_condition.abnormal
+    assert scene.bind_sub_path("replaced", "main/0").read_text() == "v2"
+    assert kept.read_text() == "v1"
+    scene.clean_sub_paths()
+    scene.leave()
+
+
 @pytest.mark.parametrize("is_used_again", [False, True])
 def test_the_node_plugin_ends_the_session_of_a_lost_mount(scene: Scene, is_used_again: bool) -> None:
     fd = os.open(scene.use() / "lock", os.O_CREAT | os.O_RDWR)
