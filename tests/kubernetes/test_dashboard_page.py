@@ -7,12 +7,14 @@ import re
 import subprocess
 import threading
 import time
+from functools import partial
 
 import pytest
 
 from keelfs.csi.secret import Secret, values
 from keelfs.dashboard.logins import sign_login
 from tests.kit.real.served_dashboard import Visitor
+from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.mount_pods import storage_class
 
@@ -49,6 +51,35 @@ def admin_login(release):
 
 def logs(release):
     return release.namespace.kubectl("logs", DASHBOARD).stdout
+
+
+def test_the_dashboard_reports_a_container_that_cannot_start_only_if_its_claim_is_the_cause(kubernetes, release, namespace):
+    namespace.claim("data")
+    namespace.pod("writer", "data", script="ln -s /etc /data/link; touch /data/file; sync /data")
+    namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] == "Succeeded")
+    volumes = [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "host", "hostPath": {"path": "/dev"}}]
+    failures = {
+        "link": ([{"name": "d", "mountPath": "/data", "subPath": "link"}], "failed to prepare subPath"),
+        "file": ([{"name": "d", "mountPath": "/var", "subPath": "file"}], "error mounting"),
+        "own": ([{"name": "d", "mountPath": "/data"}, {"name": "host", "mountPath": "/fd", "subPath": "fd"}], "subPath"),
+    }
+    release.install({"dashboard": {"enabled": True}})
+    try:
+        for name, (mounts, _) in failures.items():
+            main = {"name": "main", "image": WORKLOAD, "volumeMounts": mounts}
+            namespace.pod(name, containers=[main], volumes=volumes, restartPolicy="Always")
+        for name, (_, error) in failures.items():
+            namespace.wait("pod", name, lambda pod, error=error: error in str(pod["status"]))
+        with forwarded(kubernetes, release) as text:
+            page = partial(text, admin_login(release), f"/kubernetes?namespace={namespace.name}")
+            for name in ("link", "file"):
+                row = re.compile(rf"{name} {namespace.name} [\w ]+? A container cannot start")
+                eventually(lambda row=row: row.search(page()), row.pattern)
+                namespace.delete("pod", name)
+            eventually(lambda: "No problems" in page(), "the end of the problems")
+            assert f"own {namespace.name} Pending" in page()
+    finally:
+        release.install()
 
 
 def test_the_dashboard_shows_the_cause_of_each_claim_fault(kubernetes, release, namespace):

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 SIDECAR_LABEL: Final = f"{PREFIX}sidecar"  # a label of namespaces and pods: "true" or "false"
 INJECTED: Final = f"{PREFIX}injected"  # a label of the pods that have sidecars
 
+OWN: Final = "keelfs-"  # the names of the containers and volumes that the webhook adds begin with this
 PREPARE: Final = "keelfs-prepare"
 MOUNTER: Final = "keelfs-mounter"
 #: The names of our containers begin with these.
@@ -47,7 +48,7 @@ class ClaimPaths(NamedTuple):
 
 def own_name(part: str, volume: str) -> str:
     """The name of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of ClaimPaths)."""
-    return shortened(f"keelfs-{part}-{volume}", 63)
+    return shortened(f"{OWN}{part}-{volume}", 63)
 
 
 def secret_name(claim: str) -> str:

@@ -7,6 +7,7 @@ object's JSON, and returns None if the object cannot concern KeelFS. Times are s
 from __future__ import annotations
 
 import datetime
+import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.errors import abridged
@@ -15,9 +16,16 @@ from keelfs.csi.parameters import in_snapshot
 from keelfs.csi.sidecar import layout
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from keelfs.csi.api import Json
 
 _TEXT_MAX: Final = 600
+#: Why a container waits, or has ended, if the kubelet or the runtime could not start it. The program wrote no such message.
+NOT_STARTED: Final = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError", "StartError")
+#: How those messages name a volume: by its name in the pod, or by its directory on the node.
+_BY_NAME: Final = re.compile(r'(?:for volumeMount|cannot find volume) "([^"]+)"')
+_BY_PATH: Final = re.compile(r"/pods/[^/]+/(?:volumes/kubernetes\.io~[\w-]+|volume-subpaths)/([\w.-]+)")
 
 
 def _time_s(text: str | None) -> float:
@@ -49,6 +57,7 @@ class PodContainer(NamedTuple):
     exited_s: float
     detail: str  # its last line of output, or why it is waiting
     restarts: int
+    probed_s: float  # since when it has been running without passing its startup probe; otherwise 0
 
     @classmethod
     def of(cls, status: Json) -> PodContainer:
@@ -67,7 +76,41 @@ class PodContainer(NamedTuple):
             _time_s(termination.get("finishedAt")),
             detail,
             status["restartCount"],
+            _time_s(state.get("running", {}).get("startedAt")) if status.get("started") is False else 0.0,
         )
+
+
+class MountFailure(NamedTuple):
+    """The error of a container that cannot start because of a volume, which may belong to any driver."""
+
+    claim: str  # the volume's claim, if the message tells it
+    volume: str  # its name in the pod, or that of its PersistentVolume
+    message: str
+
+    @classmethod
+    def of(cls, status: Json, claims: Mapping[str, str]) -> MountFailure | None:
+        """Return the failure in a container's status, or None. `claims` maps the names of the pod's volumes to their claims."""
+        state = status.get("state", {})
+        cause = state.get("waiting") or state.get("terminated") or {}
+        if cause.get("reason") == "CrashLoopBackOff":
+            cause = status.get("lastState", {}).get("terminated", {})
+        message = cause.get("message", "") if cause.get("reason") in NOT_STARTED else ""
+        if match := _BY_NAME.search(message):
+            return cls(claims.get(match[1], ""), match[1], abridged(message, _TEXT_MAX))
+        return cls("", match[1], abridged(message, _TEXT_MAX)) if (match := _BY_PATH.search(message)) else None
+
+
+def _awaits_restart(status: Json, policy: str) -> bool:
+    """Whether a container has ended, and the kubelet has not yet tried to start it again."""
+    state = status.get("state", {})
+    if ended := state.get("terminated"):
+        return policy == "Always" or (policy == "OnFailure" and bool(ended.get("exitCode")))
+    return bool(status.get("lastState")) and state.get("waiting", {}).get("reason") in ("ContainerCreating", "PodInitializing")
+
+
+def _last_start_s(statuses: Iterable[Json]) -> float:
+    states = (state for status in statuses for key in ("state", "lastState") for state in status.get(key, {}).values())
+    return max((_time_s(state.get("startedAt")) for state in states), default=0.0)
 
 
 class Mounted(NamedTuple):
@@ -97,12 +140,16 @@ class Pod(NamedTuple):
     has_sidecars: bool
     mounted: Mounted | None  # set only for a mount pod
     containers: tuple[PodContainer, ...]  # only the containers that run KeelFS
+    sidecar_volumes: tuple[str, ...]  # the volumes that the webhook has added
+    mount_failures: tuple[MountFailure, ...]
+    awaits_restart: bool  # a container has ended, and the kubelet has not yet tried to start it again
+    last_start_s: float  # of any container
 
     @classmethod
     def of(cls, pod: Json) -> Pod | None:
         metadata, spec, status = pod["metadata"], pod["spec"], pod.get("status", {})
         labels, pod_annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
-        claims = tuple(layout.claims_of(pod).values())
+        claims = layout.claims_of(pod)
         mounted = None
         if MOUNT_LABEL in labels:
             volume, path, sharing, handle = (
@@ -117,6 +164,13 @@ class Pod(NamedTuple):
             for container in statuses
             if mounted or (layout.INJECTED in labels and container["name"].startswith(layout.CONTAINERS))
         ]
+        sidecars = [
+            container
+            for container in spec.get("initContainers") or ()
+            if layout.INJECTED in labels and container["name"].startswith(layout.CONTAINERS)
+        ]
+        sidecar_volumes = {mount["name"] for container in sidecars for mount in container.get("volumeMounts") or ()}
+        policy = spec.get("restartPolicy", "Always")
         scheduling = _condition(pod, "PodScheduled")
         cause = scheduling if scheduling.get("status") == "False" else status
         return cls(
@@ -135,10 +189,15 @@ class Pod(NamedTuple):
             deadline_s=_time_s(metadata.get("deletionTimestamp")),
             reason=cause.get("reason", ""),
             detail=abridged(cause.get("message", ""), _TEXT_MAX),
-            claims=claims,
+            claims=tuple(claims.values()),
             has_sidecars=layout.INJECTED in labels,
             mounted=mounted,
             containers=tuple(map(PodContainer.of, keelfs_statuses)),
+            # Other webhooks and Kubernetes itself add their volumes to all containers.
+            sidecar_volumes=tuple(name for name in sidecar_volumes if name.startswith(layout.OWN)),
+            mount_failures=tuple(filter(None, (MountFailure.of(container, claims) for container in statuses))),
+            awaits_restart=any(_awaits_restart(container, policy) for container in status.get("containerStatuses") or ()),
+            last_start_s=_last_start_s(statuses),
         )
 
     @property

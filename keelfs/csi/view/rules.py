@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.csi.view.records import NOT_STARTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -22,7 +23,8 @@ OVERDUE_S: Final = 60.0  # how long an object may wait without a message before 
 RECENT_S: Final = 15 * 60.0  # for how long a past failure is shown
 _NOT_PULLED: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _SCHEDULING_S: Final = 20.0  # the driver makes room for a new mount pod within this time
-_ERRORS: Final = ("FailedMount", "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # reasons of events that explain a wait
+_VOLUME_ERRORS: Final = ("FailedMount", "FailedAttachVolume")
+_ERRORS: Final = (*_VOLUME_ERRORS, "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # events that explain a wait
 #: Messages that report only a delay, and not its cause.
 _VAGUE: Final = re.compile(r'DeadlineExceeded|code = Aborted|the mount pod is starting|secret "keelfs-token-\S+ not found')
 _VOLUME: Final = re.compile(r'for volume "([^"]+)"')
@@ -37,7 +39,8 @@ class Case:
     pod: Pod | None = None
     node: Node | None = None  # the pod's node; None if the pod is not scheduled, or the node is gone
     has_driver: bool = True  # the CSI driver is registered on the pod's node
-    volumes: Collection[str] = ()  # the names of the pod's PersistentVolumes of KeelFS
+    claims: Collection[str] = ()  # the names of the pod's claims of KeelFS
+    volumes: Collection[str] = ()  # the names of their PersistentVolumes, or of the sidecars' volumes
     mounts: Sequence[Pod] = ()  # the mount pods that serve the pod
     has_predecessor: bool = False  # for a mount pod: an older pod of the same mount is still running
     claim: Claim | None = None
@@ -48,9 +51,13 @@ class Case:
 
     @cached_property
     def is_starting(self) -> bool:
-        """Whether the pod is still waiting for its volumes. False for a pod that only waits for its image."""
+        """Whether the pod is waiting for its volumes. False for a pod that only waits for its image."""
         pod = self.pod
-        if pod is None or pod.phase != "Pending" or pod.started or pod.has_volumes or pod.deadline_s:
+        if pod is None or pod.deadline_s:
+            return False
+        if pod.awaits_restart:  # after its own restart or a reboot, the kubelet first mounts the volumes again
+            return any(event.reason in _VOLUME_ERRORS for event in self._errors)
+        if pod.phase != "Pending" or pod.started or pod.has_volumes:
             return False
         return not pod.has_sidecars or all(container.waiting and not container.restarts for container in pod.containers)
 
@@ -66,9 +73,7 @@ class Case:
         """
         container_messages = [container.detail for container in self.pod.containers] if self.pod else []
         subject = self.pod or self.claim
-        event_messages = (
-            [event.message for event in self.events if self._is_our_error(event)] if self.is_starting or self.is_unbound else []
-        )
+        event_messages = [event.message for event in self._errors] if self.is_starting or self.is_unbound else []
         precise = [text for text in event_messages if not _VAGUE.search(text)]
         if precise:
             newest = precise[:1]
@@ -78,12 +83,19 @@ class Case:
             newest = []
         return [text for text in (*container_messages, *newest) if text and not text.startswith("back-off")]
 
+    @cached_property
+    def _errors(self) -> list[WarningEvent]:
+        """The errors of KeelFS since the kubelet last got past the volumes, to a sandbox or to a container."""
+        since_s = max((event.last_s for event in self.events if event.reason == "FailedCreatePodSandBox"), default=0.0)
+        since_s = max(since_s, self.pod.last_start_s if self.pod else 0.0)
+        return [event for event in self.events if event.last_s > since_s and self._is_our_error(event)]
+
     def _is_our_error(self, event: WarningEvent) -> bool:
         """Return whether an event reports an error of KeelFS.
 
         For FailedMount the message decides, because that reason also covers Secrets, ConfigMaps and other drivers' volumes.
         """
-        if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
+        if event.reason not in _VOLUME_ERRORS or (self.pod and self.pod.mounted):
             return event.reason in _ERRORS
         match = _VOLUME.search(event.message)
         return bool(match and match[1] in self.volumes) or 'secret "keelfs-token-' in event.message
@@ -164,6 +176,22 @@ def _lacks_capacity(case: Case, pod: Pod) -> object:
     if pod.mounted and (is_refused or pod.reason.startswith("OutOf")):
         return pod.detail or True
     return next((text for text in case.messages if "does not fit on its node" in text), "")
+
+
+def _mount_failure(case: Case, pod: Pod) -> object:
+    failures = () if pod.deadline_s else pod.mount_failures
+    return next(
+        (message for claim, volume, message in failures if (claim in case.claims if claim else volume in case.volumes)), ""
+    )
+
+
+def _does_not_start(case: Case, pod: Pod) -> object:
+    for container in () if pod.deadline_s else pod.containers:
+        if container.waiting in NOT_STARTED:
+            return container.detail or True
+        if _is_overdue(case, container.probed_s):
+            return f"{container.name} is still waiting for its mounts"
+    return ""
 
 
 def _usage_text(limit: Limit) -> str:
@@ -311,11 +339,26 @@ RULES: Final = (
         _of_pod(lambda case, pod: not pod.started and any(event.reason == "UserNamespaceUnsupported" for event in case.events)),
     ),
     ProblemRule(
+        "not-started",
+        "down",
+        "The mount does not start",
+        "See `kubectl -n {namespace} describe pod {name}`, and `kubectl -n {namespace} logs {name} --all-containers`.",
+        _of_pod(_does_not_start),
+    ),
+    ProblemRule(
         "not-mounted",
         "down",
         "The volume cannot be mounted",
         "See `kubectl -n {namespace} describe pod {name}`, and the log of the driver's pod on {node}.",
         lambda case: case.is_starting and next(iter(case.messages), ""),
+    ),
+    ProblemRule(
+        "container-mount",
+        "down",
+        "A container cannot start, because its volumeMount fails",
+        "If the container ran before, its mount or the file of its `subPath` was lost. Unless it starts within minutes, run "
+        "`kubectl -n {namespace} delete pod {name}`. Otherwise, check its `subPath`, and the kubelet's log on {node}.",
+        _of_pod(_mount_failure),
     ),
     ProblemRule(
         "memory",

@@ -212,9 +212,9 @@ class Survey:
                     if volume.is_served_by(mounted):
                         serving[mount_row.name], served[mount_row.name][volume.handle] = mount_row, claim
             record = pod._replace(mounted=None, containers=()) if pod.mounted else pod
-            volume_names = [volume.name for _, volume in volumes]
+            volume_names = [*(volume.name for _, volume in volumes), *pod.sidecar_volumes]
             mount_pods = [mount_row.record for mount_row in serving.values()]
-            case = self._case(record, volumes=volume_names, mounts=mount_pods)
+            case = self._case(record, claims=[claim.name for claim in pod_claims], volumes=volume_names, mounts=mount_pods)
             row = Row("pods", pod.namespace, pod.name, pod.node, record, claims=pod_claims, mounts=list(serving.values()))
             if pod.phase != "Failed" or pod.deadline_s:  # a failed pod needs no storage any more
                 for mount_row in row.mounts:

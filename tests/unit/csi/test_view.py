@@ -38,6 +38,8 @@ READERS = {
     "Event": records.WarningEvent.of,
 }
 HANDLE = "pv-team-data"
+SIDECAR_VOLUMES = ("keelfs-data-d", "keelfs-ca-bundle", "kube-api-access-x")
+SIDECAR = {"initContainers": [{"name": "keelfs-fs-data", "volumeMounts": [{"name": name} for name in SIDECAR_VOLUMES]}]}
 
 
 def survey(*objects, limits=()):
@@ -108,11 +110,33 @@ def pod_events(reason, when=NOW, message="details"):
 
 def with_sidecar(**container):
     status = WAITING | {"initContainerStatuses": [{"name": "keelfs-fs-data", "restartCount": 0, **container}]}
-    return pod("app", "data", status=status, labels={"keelfs.io/injected": "true"})
+    app = pod("app", "data", status=status, labels={"keelfs.io/injected": "true"})
+    return app | {"spec": app["spec"] | SIDECAR}
 
 
 def terminated(reason, message="", when=NOW):
     return {"terminated": {"reason": reason, "exitCode": 1, "message": message, "finishedAt": when}}
+
+
+def with_container(state, *, sidecars=False, policy="Always", **fields):
+    """Return the pod `app` with this state of its own container. Its volume `d` is the claim `data`."""
+    status = {"phase": "Running", "containerStatuses": [{"name": "main", "restartCount": 1, "state": state, **fields}]}
+    app = pod("app", "data", "disk", status=status, labels={"keelfs.io/injected": "true"} if sidecars else {})
+    app["spec"]["volumes"][0]["name"] = "d"
+    return app | {"spec": app["spec"] | {"restartPolicy": policy} | (SIDECAR if sidecars else {})}
+
+
+def waiting(reason, message=""):
+    return {"waiting": {"reason": reason, "message": message}}
+
+
+def sub_path_failure(volume, verb="prepare subPath", **options):
+    message = f'failed to {verb} for volumeMount "{volume}" of container "main"'
+    return with_container(waiting("CreateContainerConfigError", message), **options)
+
+
+def ended(when=LONG_AGO, code=255):
+    return {"terminated": {"reason": "Unknown", "exitCode": code, "startedAt": when}}
 
 
 def changed(resource, **metadata):
@@ -126,6 +150,15 @@ STATIC = bound("data")[0] | {"status": {"phase": "Pending"}}
 LIMITS = {"full": [limit(None)], "outer-full": [limit("claims", "")], "nearly-full": [limit(None, is_reached=False)]}
 QUEUED = "rpc error: code = Aborted desc = 48 similar operations are in progress; wait for the next attempt"
 NO_TOKEN = event(pod("app"), "FailedMount", 'MountVolume.SetUp failed for volume "x" : secret "keelfs-token-data" not found')
+#: The messages of containerd and runc.
+DEAD_MOUNT = (
+    'failed to generate container "1f" spec: failed to generate spec: failed to stat '
+    f'"/var/lib/kubelet/pods/u/volumes/kubernetes.io~csi/{HANDLE}/mount": transport endpoint is not connected'
+)
+NOT_BOUND = (
+    'runc create failed: error mounting "/var/lib/kubelet/pods/u/volume-subpaths/{}/main/0" to rootfs at "/data/f"'.format
+)
+REMOUNT = failed_mount("something new", when=NOW)
 CASES = {
     "node-down": node("n0", ready=False),
     "pod-stuck": [pod("app", "data", deletionTimestamp=LONG_AGO)],
@@ -146,7 +179,9 @@ CASES = {
     "evicted": [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Evicted"}}],
     "crash": [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=terminated("Error", "a defect"))],
     "token": pod_events("TokenFailed"),
+    "not-started": [with_sidecar(state={"running": {"startedAt": LONG_AGO}}, started=False)],
     "not-mounted": starting("something new"),
+    "container-mount": [sub_path_failure("d")],
     "taken": [pod("app", "data", node="", status=unscheduled("a PersistentVolumeClaim with ReadWriteOncePod is in use"))],
     "recreated": pod_events("MountRecreated"),
     "unavailable": pod_events("MountUnavailable"),
@@ -186,7 +221,45 @@ MISTAKEN = {
     "the controller's advice": ("certificate", unbound("its certificate has expired; check the grant of the Secret's")),
     "a token that fails": ("not-mounted", [NO_SIDECAR_YET, NO_TOKEN, *pod_events("TokenFailed")]),
 }
+#: Pods that cannot start because of a mount. The page once showed no problem for them, or only a warning about the past.
+BLOCKED = {
+    "a subPath after a lost mount": ("container-mount", [sub_path_failure("d"), *pod_events("MountRecreated")]),
+    "a subPath that cannot be created": ("container-mount", [sub_path_failure("d", "create subPath directory")]),
+    "a sidecar's subPath": ("container-mount", [sub_path_failure("keelfs-data-d", sidecars=True)]),
+    "a dead mount": ("container-mount", [with_container(waiting("CreateContainerError", DEAD_MOUNT))]),
+    "a bind that fails": ("container-mount", [with_container(waiting("RunContainerError", NOT_BOUND(HANDLE)))]),
+    "a bind that keeps failing": (
+        "container-mount",
+        [with_container(BACKING_OFF, lastState=terminated("StartError", NOT_BOUND(HANDLE)))],
+    ),
+    "after a reboot": ("not-mounted", [with_container(ended()), REMOUNT]),
+    "after a reboot that removed the container": (
+        "not-mounted",
+        [with_container(waiting("ContainerCreating"), lastState=ended()), REMOUNT],
+    ),
+    "after a reboot without the driver": ("no-driver", [with_container(ended()), REMOUNT, *node("n0", driver=False)]),
+    "without a CSIDriver": (
+        "not-mounted",
+        [pod("app", "data", status=WAITING), *pod_events("FailedAttachVolume", message=f'failed for volume "{HANDLE}" : x')],
+    ),
+    "a sidecar without its CA": ("not-mounted", [NO_SIDECAR_YET, failed_mount('configmap "ca" not found', "keelfs-ca-bundle")]),
+    "a sidecar that is refused": ("not-started", [with_sidecar(state=waiting("CreateContainerError", "not a shared mount"))]),
+    "a mount pod that is refused": ("not-started", [mount_pod("m", HANDLE, state=waiting("CreateContainerError", "no"))]),
+}
 HEALTHY = {
+    "a ConfigMap's subPath": [sub_path_failure("settings")],
+    "another driver's subPath": [*bound("disk", driver="ebs"), sub_path_failure("disk")],
+    "a ConfigMap inside the claim": [with_container(waiting("RunContainerError", NOT_BOUND("settings")))],
+    "a missing variable": [with_container(waiting("CreateContainerConfigError", 'secret "password" not found'))],
+    "a program that logs such an error": [with_container(BACKING_OFF, lastState=terminated("Error", DEAD_MOUNT))],
+    "a subPath that failed earlier": [with_container({"running": {}}, lastState=terminated("StartError", NOT_BOUND(HANDLE)))],
+    "a subPath of a pod that is deleted": [changed(sub_path_failure("d"), deletionTimestamp=NOW)],
+    "a crash after the volume was mounted": [with_container(ended(NOW)), failed_mount("something new")],
+    "a crash loop during the kubelet's restart": [with_container(BACKING_OFF, lastState=ended()), REMOUNT],
+    "a container that has completed": [with_container(ended(code=0), policy="OnFailure"), REMOUNT],
+    "no network after the volume was mounted": [*starting("something new"), *pod_events("FailedCreatePodSandBox")],
+    "a sidecar that has just started": [with_sidecar(state={"running": {"startedAt": NOW}}, started=False)],
+    "a volume of all containers": [NO_SIDECAR_YET, failed_mount("failed to fetch token", "kube-api-access-x")],
     "running": [],
     "an event of the start": [*starting("has no grant")[1:], pod("app", "data", status=RUNNING)],
     "the pod's own Secret": starting('secret "password" not found', "keelfs-password"),
@@ -229,6 +302,12 @@ def test_a_healthy_pod_is_not_reported_as_a_problem(case):
 def test_a_problem_is_not_attributed_to_the_wrong_cause(case):
     key, objects = MISTAKEN[case]
     assert problem(survey(*objects)) == key
+
+
+@pytest.mark.parametrize("case", BLOCKED)
+def test_a_pod_that_cannot_start_because_of_a_mount_is_reported(case):
+    key, objects = BLOCKED[case]
+    assert [finding.example.problem.rule.key for finding in survey(*objects).findings("team")] == [key]
 
 
 @pytest.mark.parametrize("option", ["colour=red", "buffer_size=large", "direct_io"])
