@@ -4802,7 +4802,7 @@ class TransferLeadershipRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """The name of the new leader. Empty selects the best follower."""
+    """The name of the new leader. Empty selects the best follower. The present leader's name changes nothing."""
     def __init__(
         self,
         *,

@@ -144,8 +144,9 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def TransferLeadership(self, request: admin_pb2.TransferLeadershipRequest, context: object) -> admin_pb2.MembersReply:
         self._leader_state()
-        name = await self._cluster.transfer(request.name)
-        _log.info("leadership was transferred", to=name)
+        if request.name != self.members().name or not request.name:
+            name = await self._cluster.transfer(request.name)
+            _log.info("leadership was transferred", to=name)
         return self.members()
 
     @answering

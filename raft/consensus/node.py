@@ -247,8 +247,8 @@ class RaftNode(Resignation):
             self.events.rejected(token, refusal)
             return
         name = name or self._best_voter(self._other_voters())
-        if name not in self._other_voters() or not self.is_connected(name):
-            self.events.rejected(token, Refused(EBUSY, f"node {name!r} cannot take over: it is not a reachable voter"))
+        if obstacle := self._transfer_obstacle(name):
+            self.events.rejected(token, Refused(EBUSY, obstacle))
             return
         self._transfer_to, self._transfer_token = name, token
         self._transfer_until = self._clock() + self.timing.transfer_s
@@ -256,6 +256,21 @@ class RaftNode(Resignation):
         self._transfer_applied_min = self.commit_index - self.flow.transfer_lag
         self.batching.hurry()
         self._continue_transfer()
+
+    def _transfer_obstacle(self, name: str) -> str:
+        """Say why a node cannot take over, or return "" if it can. An empty `name` means that no voter was found."""
+        voters = self._other_voters()
+        if not name:
+            return f"no node can take over, because {'no other voter is connected' if voters else 'there is no other voter'}"
+        if name == self.name:
+            return f"node {name} leads already"
+        if name not in (names := sorted(member.name for member in self.members.members)):
+            return f"this Raft group has no node {name[:80]!r}; its nodes are {', '.join(names)}"
+        if name not in voters:
+            return f"node {name} is a learner, and only a voter can lead; choose a voter, or wait until it is promoted"
+        if not self.is_connected(name):
+            return f"node {name} is not connected to the leader {self.name}; `keelfs status` says why"
+        return ""
 
     def applied(self, index: int, digest: bytes) -> None:
         """Record that the state machine has applied entry `index`, with this digest."""

@@ -87,7 +87,7 @@ def test_cluster_transfer_moves_leadership_to_any_or_a_named_voter(well: LocalCl
     well.ok("cluster", "transfer", "--to", third)
     assert well.leader() == third
     (well.mountpoint / "afterwards").write_text("written")
-    well.refused(1, "not a reachable voter", "cluster", "transfer", "--to", "n9")
+    well.refused(1, "has no node 'n9'; its nodes are n1, n2, n3", "cluster", "transfer", "--to", "n9")
 
 
 @pytest.mark.full

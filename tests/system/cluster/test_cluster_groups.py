@@ -100,6 +100,19 @@ def test_a_rolling_restart_transfers_leadership_and_then_rebalances_it(home: Pat
             assert [client.of_group(group).members().chosen for group in (1, 3)] == [False, True]
 
 
+def test_a_transfer_to_the_leader_succeeds_and_a_refusal_names_its_group(home: Path) -> None:
+    with Cluster(home, 3, groups=2) as cluster:
+        cluster.start()
+        until(lambda: voters(cluster) == [ALL] * 2 and leaders(cluster) == ALL[:2], "spread leaders")
+        for group, leader in enumerate(ALL[:2], 1):
+            transfer = ("cluster", "transfer", cluster.address, "--group", group, "--to")
+            assert cluster.keelfs(*transfer, leader).stderr == f"node {leader} leads already\n"
+            refusal = cluster.keelfs(*transfer, "n9", check=False).stderr
+            assert f"Raft group {group}: " in refusal
+            assert "has no node 'n9'" in refusal
+        assert cluster.keelfs(*transfer, "n3").stderr.endswith("node n3 leads\n")
+
+
 def test_raft_groups_recover_from_a_lost_node_and_from_data_loss_on_the_founding_node(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)

@@ -114,7 +114,7 @@ async def test_only_the_leader_can_transfer_leadership_and_only_to_a_voter(clust
     assert not old.running.leading
     with pytest.raises(NotLeader):
         await old.running.transfer("")
-    with pytest.raises(Refused, match="not a reachable voter"):
+    with pytest.raises(Refused, match="has no node 'nobody'"):
         await cluster.leader().running.transfer("nobody")
 
 

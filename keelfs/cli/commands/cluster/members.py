@@ -83,19 +83,24 @@ def transfer(
     admin_at: AdminOption = "",
 ) -> None:
     """Transfer leadership to another node."""
-    from keelfs.admin.node import objections
+    from keelfs.admin.node import groups, objections
 
     with cluster_client(server, admin_at) as cluster:
         if not force:
             view = objections.require(cluster, lambda view: objections.to_leader(view, group, to))
             to = to or objections.choose_leader(view, group)
-        reply = cluster.choose_leader(group, to)
         client = cluster.of_group(group)
+        term = client.members().term
+        with groups.errors_with_group(group, cluster.each_group()):
+            reply = cluster.choose_leader(group, to)
         deadline = time.monotonic() + _NEW_LEADER_TIMEOUT_S
         while not reply.leader and time.monotonic() < deadline:  # the former leader does not know the new one yet
             time.sleep(_POLL_S)
             reply = client.members()
-    say(f"node {reply.leader} leads" if reply.leader else "leadership was transferred")
+    if to and reply.leader == to and reply.term == term:
+        say(f"node {to} leads already")
+    else:
+        say(f"node {reply.leader} leads" if reply.leader else "leadership was transferred")
 
 
 def reconnect(

@@ -508,12 +508,16 @@ def test_3_10_a_transfer_fails_if_the_old_leader_is_reelected() -> None:
     assert "write" not in lab.events.results
 
 
-@pytest.mark.parametrize("name", ["n1", "n4", "n5", "n9"])
-def test_3_10_only_a_voter_that_is_reachable_can_take_over(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [("n1", "leads already"), ("n4", "is a learner"), ("n5", "is not connected"), ("n9", "its nodes are n1, n2, n3, n4, n5")],
+)
+def test_3_10_only_a_voter_that_is_reachable_can_take_over(name: str, cause: str) -> None:
     lab = leading(1, voters="n1 n2 n3 n5", learners="n4")
     lab.node.disconnected("n5")
     lab.node.transfer(name, "transfer")
     assert isinstance(lab.events.results["transfer"], Refused)
+    assert cause in str(lab.events.results["transfer"])
 
 
 def test_3_10_an_untargeted_transfer_picks_the_follower_with_the_longest_log() -> None:
