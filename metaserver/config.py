@@ -87,8 +87,8 @@ class ServerConfig:
             if not self.insecure and self.tls is None and not is_loopback(host):
                 raise ServerError(
                     f"--{name} {address} is reachable from other machines, and traffic is not encrypted: give the node "
-                    "certificates (--tls-ca, --tls-cert, --tls-key), listen on 127.0.0.1, or pass --insecure if you trust the "
-                    "network",
+                    "certificates (--tls-ca, --tls-cert, --tls-key), or listen on 127.0.0.1. --insecure is only for a cluster "
+                    "in which no node has TLS, on a network that you trust",
                     ServerExitCode.CONFIG,
                 )
         advertised = {"client": self.advertise_client, "admin": self.advertise_admin, "peer": self.advertise_peer}

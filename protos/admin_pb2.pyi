@@ -2323,6 +2323,7 @@ class Evidence(_message.Message):
     RIVAL_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
     DISPUTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    IN_POD_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2339,6 +2340,8 @@ class Evidence(_message.Message):
     """The last changelog record that it has removed for lack of space within an hour, or 0."""
     rival: _builtins.str
     """After a promotion, a message if the former source knows another owner. Only the leader sets this."""
+    in_pod: _builtins.bool
+    """Whether it runs in a pod of the Helm chart."""
     @_builtins.property
     def stores(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreEvidence]:
         """The object stores that have errors. Only the leader sets this."""
@@ -2380,10 +2383,11 @@ class Evidence(_message.Message):
         rival: _builtins.str = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         disputed_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        in_pod: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,7 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup does the same wit
 gc.set_threshold(20_000, 10, 10)
 
 os.environ.update(SUITE_SETTINGS)
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # advice differs in a pod, and the suite may run in one
 
 # Each cluster writes a recovery key that is never deleted, so keep the keys out of the home directory.
 _RECOVERY_KEYS: Final = tempfile.TemporaryDirectory(prefix="keel-recovery-")

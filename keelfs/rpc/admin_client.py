@@ -27,10 +27,18 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.user_namespace import own_groups, own_user
-from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure, port_advice
+from keelfs.client.session.tls import (
+    TLS_ADVICE,
+    ClientTlsFiles,
+    ConnectionSecurity,
+    admin_port_failure,
+    plain_text_refusal,
+    port_advice,
+)
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.access_calls import AccessCalls
@@ -812,8 +820,8 @@ class AdminClient(FileCalls, AccessCalls):
             # mislead.
             message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
-        if (reason := self._access.refusal(address)) is not None:
-            raise _NotHere(ClientError(f"{node}: {reason}", exit_code=ExitCode.DENIED), None)
+        if not self._access.allows(address):
+            raise _NotHere(ClientError(f"{node}: {plain_text_refusal(address)}", exit_code=ExitCode.DENIED), None)
         try:
             socket.create_connection((address.host, address.port), _CONNECT_S).close()
         except OSError as error:
@@ -847,6 +855,8 @@ class AdminClient(FileCalls, AccessCalls):
             if self.group == 1
             else f"Start that node. If it is running, its log says why Raft group {self.group} is not."
         )
+        if pods.in_pod():
+            advice = pods.for_pods(advice)
         return ClientError(f"no server answers on the admin address {node}. {advice}", exit_code=ExitCode.UNAVAILABLE)
 
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:

@@ -65,6 +65,7 @@ class Guard:
     session: int
     may_be_open: Callable[[int, int], bool]  # takes a session and an inode number
     secret: bytes  # the HMAC key of `proof`; each leadership has its own
+    token_limit: Grant | None = None  # the most that the caller's token allows, if it has one
 
     @property
     def excludes_root(self) -> bool:
@@ -291,8 +292,12 @@ def _list_own(guard: Guard, m: pb.ListRemoved | pb.ListSnapshots | pb.MeasureSna
 
 
 def _create_snapshot(guard: Guard, _: object) -> None:
-    if not guard.grant.snapshots:
-        raise Forbidden(errno.EPERM, "the grant does not allow changing snapshots; ask for one with --snapshots")
+    if guard.grant.snapshots:
+        return
+    if guard.token_limit is not None and not guard.token_limit.snapshots:
+        advice = "for a claim of Kubernetes, use a VolumeSnapshot. Otherwise ask for a token that allows it"
+        raise Forbidden(errno.EPERM, f"the token does not allow changing snapshots; {advice}")
+    raise Forbidden(errno.EPERM, "the grant does not allow changing snapshots; ask for one with --snapshots")
 
 
 def _change_snapshot(guard: Guard, m: pb.DeleteSnapshot | pb.HoldSnapshot) -> None:

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from keelfs import __version__
+from keelfs.base import pods
 from keelfs.base.paced import paced
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
@@ -39,7 +40,8 @@ async def collect(
 ) -> admin_pb2.Evidence:
     evidence = resources.vitals.evidence()
     evidence.leader_silent_s = resources.replicator.alone_s()
-    evidence.refusals.update(resources.replicator.refusals())
+    evidence.in_pod = pods.in_server_pod()
+    evidence.refusals.update({name: pods.fitted(text) for name, text in resources.replicator.refusals().items()})
     with contextlib.suppress(OSError):  # the disk probe reports disk errors
         evidence.disk_full = bool(resources.pressure.full) or space.room_bytes(resources) < resources.config.reserve_bytes
     if resources.changelog is not None:

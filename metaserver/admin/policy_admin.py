@@ -185,6 +185,8 @@ class PolicyAdmin(AdminPortService):
         if call.tenant is None:
             return target
         scopes = [scope for scope in call.tenant.scopes(volume) if _may_change_below(scope, target.inode.parent)]
+        if not scopes and call.caller.token_id:
+            raise Denied("a token never allows this; ask an administrator, or use a certificate whose grant has --quotas")
         if not scopes:
             raise Denied(f"{call.tenant.name} needs a read-write grant with --quotas and root's rights for a directory above")
         outer = policy_index.policy_in(self._txn, target.inode.volume, scopes[-1].subtree.top)

@@ -216,6 +216,8 @@ class Tenant:
 
     def _restricted_to(self, purpose: str, matches: Callable[[Grant], bool]) -> Tenant:
         matching = tuple(filter(matches, self.grants))
+        if not matching and self.is_session:  # `keelfs grant show` would not show what limits a token or a mount
+            raise Denied(f"{'this token' if self.wider else self.name} has no grant {purpose}; name a path in its directory")
         if not matching:
             raise Denied(f"{self.name} has no grant {purpose}; `keelfs grant show {self.name}` lists its grants")
         return replace(self, grants=matching)

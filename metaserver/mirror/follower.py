@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import history, mirror, succession
 from keelfs.core.entry import Fence, Item, MirrorRecord, Result
@@ -181,6 +182,7 @@ class Follower:
             self._report_error(f"this mirror cannot take over from its source: {error}", needs_copy=needs_copy)
 
     def _report_error(self, reason: str, *, needs_copy: bool = False) -> None:
+        reason = pods.fitted(reason)
         if reason != self.source_report.trouble:
             _log.warning("the mirror does not follow its source", reason=reason)
         self.source_report = self.source_report._replace(trouble=reason, needs_copy=needs_copy)

@@ -46,7 +46,6 @@ from keelfs.raft.consensus.notices import LogThrottle
 
 _log = get_logger(__name__)
 
-_TLS_HANDSHAKE: Final = b"\x16\x03"
 _WRONG_PORT: Final = "this is the port for clients of a KeelFS metadata server; gRPC is served on its administration port"
 _WRITE_HIGH_BYTES: Final = 64 << 10
 _PIECE_BYTES: Final = 64 << 10
@@ -536,10 +535,7 @@ class _Connection(asyncio.Protocol):
         self._refusals.note(
             "not a KeelFS client", "other-protocol", peer=self._opening.peer, first=received[: len(MAGIC)].hex()
         )
-        if received.startswith(_TLS_HANDSHAKE):
-            self._close(b"")  # a TLS client reports "wrong version number" for any other answer
-        else:
-            self._end(broken(_WRONG_PORT))
+        self._end(broken(_WRONG_PORT))  # any answer in plain text also shows a TLS client that this server has no TLS
 
     def _too_slow(self) -> None:
         self._end(Ending(End.UNAVAILABLE, "failed", f"no request arrived within {self._opening.limits.opening_s:g} s"))

@@ -133,7 +133,8 @@ class Permits:
         """Create the guard of a stream. Returns None if the grant needs no checks."""
         if permit.grant.is_plain:
             return None
-        return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files.may_be_open, self._secret)
+        limit = permit.caller.limit if permit.caller.token_id else None
+        return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files.may_be_open, self._secret, limit)
 
     @property
     def handlers(self) -> Handlers:

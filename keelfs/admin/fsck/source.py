@@ -166,7 +166,7 @@ class LiveCluster:
             names = ", ".join(node.name for node in comparison.nodes if node.differs)
             raise ClientError(
                 f"nothing was repaired, because the state of {names} differs from that of the other nodes. Remove that node, "
-                "add it again with an empty directory, and repeat the command"
+                "and add it again with an empty directory. Then repeat the command"
             )
 
 

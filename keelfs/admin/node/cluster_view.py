@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.admin.node import all_groups, certificate_use, protection
 from keelfs.admin.node.protection import GroupBackups, VolumeProtection
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
@@ -102,6 +103,11 @@ class ClusterView:
     def groups(self) -> tuple[ClusterView, ...]:
         """A separate view of each Raft group."""
         return (replace(self, others=()), *self.others)
+
+    @property
+    def in_pods(self) -> bool:
+        """Whether a node reports that it runs in a pod of the chart. The chart then runs all of them."""
+        return any(status.evidence.in_pod for view in (self, *self.others) for status in view.statuses.values())
 
     def status_of(self, name: str) -> admin_pb2.StatusReply:
         """A node's own status; an empty one if it does not answer."""
@@ -277,6 +283,8 @@ def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cl
         and _is_outsider(answer.status, statuses)
     }
     view = replace(view, moved=tuple(moved), outsiders=outsiders)
+    if view.in_pods:
+        view = replace(view, nodes=tuple(replace(node, why=pods.for_pods(node.why)) for node in nodes))
     if best_status is None:
         return view
     view = replace(view, stores_lost=tuple(best_status.stores_lost), mirrors=tuple(best_status.mirrors))

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from keelfs.admin.node import all_groups, certificate_use, clocks, mirror_health, protection
 from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.problems import NODE_NOTES, Level, Problem, ProblemKind
+from keelfs.base import pods
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import age_text, duration_text
 from keelfs.core.cluster.catalog import FIRST
@@ -85,6 +86,8 @@ def judge(view: ClusterView) -> HealthVerdict:
     """Judge the nodes, stores, backups and mirrors of all Raft groups in the view."""
     by_group = [(group.group, list(_group_findings(group))) for group in view.groups]
     findings = _merge_groups([*by_group, *_mirror_findings(view.groups)]) if view.others else by_group[0][1]
+    if view.in_pods:
+        findings = [replace(finding, advice=pods.for_pods(finding.advice)) for finding in findings]
     problems = [finding for finding in findings if finding.level is not Level.OK]
     problems.sort(key=lambda problem: (not is_outage(problem), -list(Level).index(problem.level)))
     return HealthVerdict(
@@ -139,7 +142,7 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
         yield Problem(ProblemKind.STORE_DISPUTED, volume, disputed_text(volume), disputed_advice(volume))
     if leader.evidence.rival:
         text = f"another cluster may accept writes too, because the former source answers: {leader.evidence.rival}"
-        advice = "choose the cluster that stays, and run `keelfs mirror demote` at the others and at the former source"
+        advice = "choose the cluster that stays, and use `keelfs mirror demote` at the others and at the former source"
         yield Problem(ProblemKind.TWO_OWNERS, "", text, advice)
     yield from mirror_health.at_mirror(leader.evidence.mirror)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
@@ -198,11 +201,12 @@ def _merge_groups(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Pr
 
 def _no_answer_problem(view: ClusterView) -> Problem:
     where = f"at {', '.join(view.silent_at)}" if view.silent_at else "at an address that is known without the first group"
-    advice = (
-        "start its nodes. If they run, their logs say why this group does not"
-        if view.group > FIRST
-        else _start_advice("the nodes")
-    )
+    if view.group > FIRST:
+        advice = "start its nodes. If they run, their logs say why this group does not"
+    elif pods.in_pod():  # no node says where it runs
+        advice = f"check the nodes and the network. If they run in pods, {pods.FIND_PODS} shows whether those are ready"
+    else:
+        advice = _start_advice(view, "the nodes")
     return Problem(ProblemKind.NO_ANSWER, "", f"no node answers {where}", advice, Level.UNKNOWN)
 
 
@@ -220,7 +224,7 @@ def _quorum_findings(view: ClusterView) -> Iterator[Problem]:
     refusals = {node.name: text for node in view.voters if (text := _refusal_of(node, view))}
     remedies = [f"{min(refusals.values())}; {_REFUSAL_ADVICE}"] if refusals else []
     if stopped := [name for name in silent if name not in refusals]:
-        remedies.append(_start_advice(" and ".join(stopped)))
+        remedies.append(_start_advice(view, " and ".join(stopped)))
     advice = ". Also ".join(remedies) or "wait a few seconds for an election, then check the network between the nodes"
     if view.moved:
         advice = _reconnect_advice(view)
@@ -251,7 +255,12 @@ def _reconnect_advice(view: ClusterView) -> str:
     return f"run `keelfs cluster reconnect {nodes}`"
 
 
-def _start_advice(names: str, instance: str = "NAME") -> str:
+def _start_advice(view: ClusterView, names: str, instance: str = "NAME") -> str:
+    if view.in_pods:
+        return (
+            f"wait for Kubernetes to start {names} again, as it does after a drain. If that takes long, find the pod that is "
+            f"not ready with {pods.FIND_PODS}, and read its events and its log"
+        )
     start = f"`systemctl start keelfs-meta@{instance}` (by hand: `keelfs server --data DIR`)"
     check = "check the machine, its disk and the network"
     return f"start {names} with {start}, or {check}. Replace a node whose disk is lost"
@@ -312,7 +321,7 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
             advice = f"the cluster seems unaffected so far. Check {name}, and the network from here to that port"
             yield Problem(ProblemKind.NODE_UNSEEN, name, text, advice, Level.UNKNOWN)
         else:
-            yield Problem(ProblemKind.NODE_SILENT, name, text, _start_advice(name, instance=name))
+            yield Problem(ProblemKind.NODE_SILENT, name, text, _start_advice(view, name, instance=name))
         return
     yield from _disk_findings(name, evidence)
     if node.node_id and node.node_id != node.incarnation:
@@ -328,7 +337,7 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
         if node.read_only_reason.startswith(REPLACED):
-            advice = "mount the new cluster instead. `keelfs mirror demote` turns this cluster into its mirror"
+            advice = "mount the new cluster instead. To turn this cluster into its mirror, use `keelfs mirror demote`"
         yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
+from keelfs.base import pods
 from keelfs.base.wording import age_text, counted, size_text
 from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, LOST_ADVICE, REBUILD_ADVICE, SILENT_MAX_MS, STARTING
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
@@ -23,7 +24,7 @@ _DETAILS: Final = "see the details with `keelfs mirror status`"
 _REBUILD: Final = "rebuild it with `keelfs mirror create --replace`"
 _IF_RESTORED: Final = (
     "if this cluster was restored or started from an old disk, the mirror cannot follow it, and may have changes that were "
-    "lost here: run `keelfs status` there before you use `keelfs mirror create --replace`"
+    "lost here: run `keelfs status` there before you rebuild it"
 )
 _NO_DATA_COPY: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
@@ -38,8 +39,9 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     if not mirror.is_mirror:
         return
     if mirror.needs_copy:
-        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).removesuffix(LOST_ADVICE).rstrip(";: ")
-        advice = LOST_ADVICE if mirror.trouble.endswith(LOST_ADVICE) else _REBUILD
+        endings = (LOST_ADVICE, pods.for_pods(LOST_ADVICE), pods.for_pods(REBUILD_ADVICE))
+        advice = next(filter(mirror.trouble.endswith, endings), _REBUILD)
+        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).removesuffix(advice).rstrip(";: ")
         yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {reason}", advice)
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin.node.problems import Level
+from keelfs.base import pods
 from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -55,6 +56,16 @@ def _source_of(data: Path) -> str:
     return mirrored.through or mirrored.source
 
 
+def _require_machine() -> None:
+    """Raise ClientError in a server's pod, which would end as soon as a command stops its server."""
+    if pods.in_server_pod():
+        raise ClientError(
+            "nothing was changed: this command stops the server, which in a pod also ends the command. "
+            f"Follow {pods.REBUILD_SITE}",
+            exit_code=ExitCode.USAGE,
+        )
+
+
 def create(
     data: DataOption,
     source: Annotated[str, typer.Option(help="Cluster to mirror, or a mirror of it: keel:// URL or host:port of a node.")] = "",
@@ -75,6 +86,8 @@ def create(
     from keelfs.admin.node import node_directory
     from keelfs.admin.stores import mirror_store
 
+    if replace:
+        _require_machine()
     if group:
         node = settings_of(data, at, access)
         with client_for_node(node, "", node.admin_address) as local_client:
@@ -537,6 +550,7 @@ def demote(
     from keelfs.admin.mirror import lost_changes, mirroring
     from keelfs.admin.mirror.switchover import site_store
 
+    _require_machine()
     node = settings_of(data, at, access)
     with client_for_node(node, "", node.admin_address) as client:
         own_status = lost_changes.require_replaced(client)

@@ -187,7 +187,7 @@ class Dialer:
                 address = parse_address(text)
             except ClientError:
                 continue
-            if self.access.refusal(address) is None:
+            if self.access.allows(address):
                 addresses.append(address)
         return addresses
 

@@ -216,7 +216,7 @@ def test_the_error_for_an_incomplete_acl_names_the_required_entries(volume: keel
 
 
 def test_a_tls_error_names_the_python_options() -> None:
-    with pytest.raises(PermissionError, match=r"options tls_ca, tls_cert, tls_key, insecure, or .* KEELFS_TLS_CA") as raised:
+    with pytest.raises(PermissionError, match=r"options tls_ca, tls_cert, tls_key, or .* KEELFS_TLS_CA") as raised:
         keelfs.Volume("keel://192.0.2.1/test")
     assert ".: " not in str(raised.value)
 

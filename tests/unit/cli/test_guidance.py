@@ -12,9 +12,11 @@ import pytest
 
 from keelfs import __version__
 from keelfs.admin.node import node_directory
+from keelfs.base import console
 from keelfs.base.quantity import parse_large_size
 from keelfs.cli import examples, main
 from keelfs.cli.commands import server
+from keelfs.raft.offline.founding import STATE_NAME
 from tests.command_reference import COMMANDS
 
 Run = Callable[[str], tuple[object, str]]
@@ -149,3 +151,28 @@ def test_every_command_shows_its_help(run: Run) -> None:
         code, output = run(f"{name.removeprefix('keelfs ')} --help")
         assert (code, "Examples:" in output) == (0, True), output
         assert not re.search(r"--[A-Z]|INTEGER|<int|\\\[|Positional", output), output  # as older releases of typer would print
+
+
+@pytest.mark.parametrize(
+    "line", ["mirror demote --data node", "mirror create --replace --data node --source keel://127.0.0.1:1"]
+)
+def test_commands_that_stop_the_server_refuse_to_run_in_its_pod(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, line: str
+) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setenv("POD", "keelfs-meta-1")
+    (tmp_path / "node" / STATE_NAME).mkdir(parents=True)
+    code, output = run(line)
+    assert code == 2
+    assert "'Rebuild a site' in docs/guides/kubernetes-two-sites.md" in " ".join(output.split())
+    assert {path.name for path in tmp_path.rglob("*")} == {"node", STATE_NAME}
+
+
+def test_errors_and_messages_in_a_servers_pod_give_remedies_for_pods(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setenv("POD", "keelfs-meta-1")
+    for write in (console.say, console.fail):
+        write("the log is damaged; remove this node from the cluster, and add it again with an empty directory")
+        assert "damaged; replace this node, as 'Upgrade and repair'" in " ".join(capsys.readouterr().err.split())

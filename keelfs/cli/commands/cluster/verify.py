@@ -9,6 +9,7 @@ import typer
 
 from keelfs.admin.node import groups
 from keelfs.admin.node.state_comparison import Comparison, compare
+from keelfs.base import pods
 from keelfs.base.console import emit_json, emit_table, fail, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -103,7 +104,7 @@ def _show(comparison: Comparison, group: str) -> None:
         show(f"keys from {diff.after or 'the start'} to {diff.end or 'the end'} differ on {', '.join(diff.nodes)}")
     if not comparison.equal:
         differing = ", ".join(node.name for node in comparison.nodes if node.differs)
-        show(f"the state of {differing} differs. Remove each such node, and add it again with an empty directory")
+        show(pods.fitted(f"the state of {differing} differs. Remove each such node, and add it again with an empty directory"))
     elif silent:
         show(f"the same on every node that answered; {', '.join(silent)} did not answer")
     else:

@@ -109,7 +109,7 @@ def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Pa
     if is_loopback(host):
         return host, port
     if tls is None and not settings().insecure:
-        message = f"without --tls-ca there are no logins, so anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
+        message = f"without --tls-ca there are no logins, so anyone could use {listen}; give it, or listen on 127.0.0.1"
         raise ClientError(message, exit_code=ExitCode.USAGE)
     if tls is not None and cert is None:
         message = f"--listen {listen} is reachable from other machines, so logins need HTTPS; give --https-cert and --https-key"

@@ -11,16 +11,17 @@ import pytest
 
 from keelfs.admin.doctor import checks, facts
 from keelfs.admin.node import mirror_health, own_verdict
-from keelfs.admin.node.cluster_view import ClusterView, query_group
+from keelfs.admin.node.cluster_view import ClusterView, query_group, unreachable_view
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import GroupBackups
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
 from keelfs.dashboard import advice
-from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE, STARTING
+from keelfs.metaserver.mirror.site_loss import LOST_ADVICE, REBUILD_ADVICE, STARTING
 from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.rpc.admin_client import admin
@@ -274,12 +275,13 @@ def test_a_starting_mirror_has_unknown_health_at_its_source() -> None:
     assert problem.level == "unknown"
 
 
-def test_after_a_restore_each_site_says_once_how_to_rebuild_the_mirror() -> None:
+def test_after_a_restore_the_mirror_says_once_how_to_rebuild_it_and_the_source_refers_to_that() -> None:
     [at_mirror] = verdict(
         replace(three_nodes(), **mirror(needs_copy=True, trouble=f"another history; {REBUILD_ADVICE}"))
     ).problems
     [at_source] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True)])
-    assert [str(problem).count("--replace") for problem in (at_mirror, at_source)] == [1, 1]
+    assert [str(problem).count("--replace") for problem in (at_mirror, at_source)] == [1, 0]  # only the mirror knows its place
+    assert "run `keelfs status` there before you rebuild it" in at_source.advice
 
 
 def test_a_voter_whose_disk_hangs_does_not_count_toward_fault_tolerance() -> None:
@@ -360,3 +362,51 @@ async def test_a_single_server_is_no_outsider_of_its_own_cluster(tmp_path: Path)
     async with serving(tmp_path) as site:
         view = await asyncio.to_thread(query_group, [site.admin], admin)
     assert (len(view.nodes), view.outsiders) == (1, {})
+
+
+def in_pods(**faults: Any) -> FakeCluster:
+    """Return a cluster whose nodes report that they run in pods."""
+    cluster = replace(three_nodes(), **faults)
+    cluster.evidence = {name: cluster.evidence.get(name, {}) | {"in_pod": True} for name in ("n1", "n2", "n3")}
+    return cluster
+
+
+@pytest.mark.parametrize("faults", [{"silent": {"n2"}}, {"silent": {"n2", "n3"}}, {"silent": {"n2", "n3"}, "leader": ""}])
+def test_the_advice_during_a_drain_is_for_kubernetes(faults: dict[str, Any]) -> None:
+    assert "systemctl" in verdict(replace(three_nodes(), **faults)).problems[0].advice
+    for problem in verdict(in_pods(**faults)).problems:
+        assert "kubectl get pods" in problem.advice
+        assert "systemctl" not in problem.advice
+    assert "kubectl get pods" in advice.health(view_of(in_pods(**faults))).advice
+
+
+def test_a_command_in_a_pod_suggests_no_systemctl_if_no_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    with admin("127.0.0.1:1") as client, pytest.raises(ClientError, match="kubectl get pods") as refused:
+        client.status()
+    assert "systemctl" not in f"{refused.value} {judge(unreachable_view(['h:1'])).problems[0]}"
+
+
+def test_a_replaced_cluster_in_pods_is_sent_to_the_guide() -> None:
+    replaced = succession.text(succession.Handover(epoch=1, cluster="other", source="m1:7421", index=0, digest="", at=9))
+    assert verdict(in_pods(read_only={"n1": replaced})).problems[0].advice.endswith(f"use the steps of {pods.REBUILD_SITE}")
+
+
+@pytest.mark.parametrize("ending", [REBUILD_ADVICE, LOST_ADVICE])
+def test_a_halted_mirror_in_pods_is_sent_to_the_guide(ending: str) -> None:
+    status = changelog_pb2.MirrorStatusReply(is_mirror=True, needs_copy=True, trouble=pods.for_pods(f"a gap; {ending}"))
+    problem = next(mirror_health.at_mirror(status))
+    assert problem.text.endswith("its source: a gap")
+    assert problem.advice.endswith(pods.REBUILD_SITE)
+
+
+@pytest.mark.parametrize(
+    ("variables", "in_pod"), [(("KUBERNETES_SERVICE_HOST", "POD"), True), (("KUBERNETES_SERVICE_HOST",), False)]
+)
+async def test_a_node_reports_whether_it_runs_in_a_pod_of_the_chart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variables: tuple[str, ...], in_pod: bool
+) -> None:
+    for name in variables:
+        monkeypatch.setenv(name, "set")
+    async with serving(tmp_path) as server, server.admin_stub() as stub:
+        assert (await stub.Status(admin_pb2.StatusRequest(brief=True))).evidence.in_pod is in_pod

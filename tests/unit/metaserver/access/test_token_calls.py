@@ -349,3 +349,13 @@ async def test_a_health_watcher_that_does_not_read_blocks_no_status_update():
         assert (await anext(watch)).status == health_pb2.HealthCheckResponse.NOT_SERVING
         reply, _ = await asyncio.gather(anext(watch), health.set_status(clients=True, admin=True))
         assert reply.status == health_pb2.HealthCheckResponse.SERVING
+
+
+async def test_the_bearer_of_a_token_is_not_told_to_get_a_grant_that_no_token_has(site):
+    text = token(site)
+    async with bearer(site, text) as call:
+        for method, fields in (("Admin.Status", {}), ("Admin.GetQuota", OWN | {"path": b"b"})):
+            assert "keelfs grant" not in (await call(method, **fields)).text
+    peer = await site.client("team").peer(subdir=b"a", token=text)
+    refusal = await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=b"v1"))
+    assert "use a VolumeSnapshot" in refusal.detail

@@ -1,0 +1,55 @@
+"""Every remedy in the product that cannot work in a server's pod has a replacement in keelfs/base/pods.py."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from keelfs.base import pods
+
+ROOT = Path(__file__).parents[2]
+ONLY_ON_MACHINES = re.compile(r"systemctl|systemd|keelfs cluster add|mirror demote|create --replace|add it again with")
+#: These modules have such texts, but not for servers in pods.
+EXEMPT = {
+    "keelfs/admin/node/node_directory.py",  # only for directories in /var/lib/keelfs
+    "keelfs/base/pods.py",
+    "keelfs/cli/command_table.py",
+    "keelfs/cli/examples.py",
+    "metaserver/admin/cluster_admin.py",  # describes a field of a request
+    "metaserver/replica/replication.py",  # for options that the chart never gives
+}
+#: The verdict has its own text for pods.
+START_ADVICE = "`systemctl start keelfs-meta@0` (by hand: `keelfs server --data DIR`)"
+
+
+def texts(node: ast.AST) -> Iterator[str]:
+    """Yield the strings below a node, without docstrings. The placeholders of f-strings become "0"."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(str(part.value) if isinstance(part, ast.Constant) else "0" for part in node.values)
+    elif isinstance(node, ast.Constant):
+        yield str(node.value)
+    elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            yield from texts(child)
+
+
+def test_no_remedy_for_machines_is_left_in_a_pod() -> None:
+    paths = [path for package in ("keelfs", "metaserver", "raft") for path in (ROOT / package).rglob("*.py")]
+    sources = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    left = [
+        (name, text)
+        for name, source in sources.items()
+        if name not in EXEMPT and re.search("systemctl|systemd|cluster add|demote|--replace|add it", source)
+        for text in texts(ast.parse(source))
+        if text != START_ADVICE and ONLY_ON_MACHINES.search(pods.for_pods(text))
+    ]
+    assert not left
+
+
+def test_the_sections_that_remedies_name_exist() -> None:
+    sections = re.findall(r"'([^']+)' in (docs/\S+\.md)", Path(pods.__file__).read_text())
+    assert sections
+    for heading, page in sections:
+        assert re.search(rf"^#+ (\d+\. )?{heading}$", (ROOT / page).read_text(), re.MULTILINE), (heading, page)
