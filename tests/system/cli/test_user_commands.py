@@ -544,7 +544,7 @@ def test_a_users_commands_are_limited_by_the_mounts_token(cluster: Cluster, here
     pod = cluster.mount("pod", "--token-file", token, "--driver", "pyfuse3", "--squash", "root", url=url) / "alice"
     assert "secret" in ok(ALICE, "file summary @/set", pod)
     ok(ALICE, "trash restore @ secret-gone", pod)
-    assert "--snapshots" in run(ALICE, "snapshot create @ v1", pod)[1]
+    assert "use a VolumeSnapshot" in run(ALICE, "snapshot create @ v1", pod)[1]
     assert run(ALICE, f"quota get @ --user {ALICE.uid}", pod)[0] == ExitCode.DENIED
     assert run(ROOT, "file summary @", pod)[0] == ExitCode.DENIED
     assert "leaves out" in run(ROOT, "watch @ --history", pod.parent)[1]

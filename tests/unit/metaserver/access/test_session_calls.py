@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.metaserver.admin import changelog_service, freshness
 from keelfs.metaserver.session import admin_calls
-from keelfs.protos import changelog_pb2
+from keelfs.protos import changelog_pb2, policy_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site
 from tests.unit.metaserver.access.token_site import mount_claim, site
@@ -37,3 +37,9 @@ async def test_the_watches_of_a_user_do_not_block_its_other_commands(site: Site,
     watch = changelog_pb2.WatchRequest(path="a", from_now=True)
     assert [await call("Changelog.Watch", watch) for _ in range(3)] == [0, 0, errno.EUSERS]
     assert await call("Changelog.Stat", changelog_pb2.StatRequest()) == 0
+
+
+async def test_a_mount_with_a_token_is_not_told_to_get_a_grant_with_quotas(site: Site) -> None:
+    peer, request = await mount_claim(site, "a"), policy_pb2.PreviewRequest(path=b"a", policy="exempt")
+    reply = await peer.read(admin_call=pb.AdminCall(method="PreviewPolicy", request=request.SerializeToString()))
+    assert "a token never allows this" in reply.detail
