@@ -1307,6 +1307,7 @@ class TrashEntry(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     ATTR_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
     entry: _builtins.bytes
     """Its name in the trash."""
     ino: _builtins.int
@@ -1317,6 +1318,10 @@ class TrashEntry(_message.Message):
     """Its former name."""
     attr: _builtins.bytes
     """The packed attributes (protos/attr_layout.py)."""
+    @_builtins.property
+    def claim(self) -> Global___RemovedClaim:
+        """Set if it was the directory of a Kubernetes claim."""
+
     def __init__(
         self,
         *,
@@ -1325,14 +1330,49 @@ class TrashEntry(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         attr: _builtins.bytes = ...,
+        claim: Global___RemovedClaim | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "entry", b"entry", "ino", b"ino", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "claim", b"claim", "entry", b"entry", "ino", b"ino", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TrashEntry: _TypeAlias = TrashEntry  # noqa: Y015
+
+@_typing.final
+class RemovedClaim(_message.Message):
+    """The Kubernetes claim for which a removed directory was created. Root on a mount can change the names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """NAMESPACE/NAME of the claim. Empty if the provisioner did not pass them."""
+    persistent_volume: _builtins.str
+    """The name of its PersistentVolume."""
+    capacity: _builtins.int
+    """The directory's quota in bytes, which is the size that the claim requested."""
+    used: _builtins.int
+    """The bytes that the files in the directory use."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        persistent_volume: _builtins.str = ...,
+        capacity: _builtins.int = ...,
+        used: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "name", b"name", "persistent_volume", b"persistent_volume", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedClaim: _TypeAlias = RemovedClaim  # noqa: Y015
 
 @_typing.final
 class RecentTrashRequest(_message.Message):
@@ -1346,7 +1386,7 @@ class RecentTrashRequest(_message.Message):
     volume: _builtins.str
     """The name of the volume."""
     search: _builtins.bytes
-    """A part of a name, ignoring ASCII case. If empty, only the roots of removed trees are listed."""
+    """A part of a name or of a claim's name, ignoring ASCII case. If empty, only the roots of removed trees are listed."""
     @_builtins.property
     def start(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The `next` of the previous reply. If empty, start with the newest entries."""
@@ -1417,6 +1457,7 @@ class RecentlyRemoved(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     IS_DIRECTORY_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
     entry: _builtins.bytes
     """Its name in the trash."""
     name: _builtins.bytes
@@ -1431,6 +1472,10 @@ class RecentlyRemoved(_message.Message):
     """Whether it is a directory."""
     bytes: _builtins.int
     """Its size."""
+    @_builtins.property
+    def claim(self) -> Global___RemovedClaim:
+        """Set if it was the directory of a Kubernetes claim."""
+
     def __init__(
         self,
         *,
@@ -1441,10 +1486,11 @@ class RecentlyRemoved(_message.Message):
         uid: _builtins.int = ...,
         is_directory: _builtins.bool = ...,
         bytes: _builtins.int = ...,
+        claim: Global___RemovedClaim | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "directory", b"directory", "entry", b"entry", "hour", b"hour", "is_directory", b"is_directory", "name", b"name", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "claim", b"claim", "directory", b"directory", "entry", b"entry", "hour", b"hour", "is_directory", b"is_directory", "name", b"name", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

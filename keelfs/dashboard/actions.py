@@ -69,12 +69,13 @@ def _restore(client: AdminClient, query: FormFields, _: FormFields) -> str:
             f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs trash restore`"
         )
     view = TrashView(WholeTrash(client, volume))
-    children: defaultdict[int, list[Removed]] = defaultdict(list)
-    for item in view.items:
-        children[item.parent].append(item)
     to_restore = [item for item in view.items if item.entry == query.raw("entry")]
     if not to_restore:
         raise ClientError("it is no longer in the trash", exit_code=ExitCode.NO_VOLUME)
+    children: defaultdict[int, list[Removed]] = defaultdict(list)
+    for item in view.items if to_restore[0].is_dir else ():
+        if (above := view.above(item)) is not None:
+            children[above.ino].append(item)
     for item in to_restore:  # the list grows during the iteration
         to_restore += view.newest(children.pop(item.ino, ()))
     outcomes = view.restore(to_restore)

@@ -13,8 +13,10 @@ from typing import Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState
+from keelfs.core.model import Inode
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
+from keelfs.protos import admin_pb2
 
 #: The xattr on a claim's directory that holds the name of the PersistentVolume. The CSI controller's catalog lists the claim
 #: under the same name.
@@ -51,3 +53,14 @@ def containing(txn: ReadTxn, directory: int) -> KubernetesMark:
             if (mark := mark_of(txn, ino)).persistent_volume:
                 outermost = mark
     return outermost
+
+
+def removed_claim(txn: ReadTxn, inode: Inode) -> admin_pb2.RemovedClaim | None:
+    """Describe the claim whose directory an entry of the trash was, if any."""
+    if not inode.is_dir or not (mark := mark_of(txn, inode.ino)).persistent_volume:
+        return None
+    account = quotas.of_directory(txn, inode.ino)
+    capacity = account.limits.quota.bytes if account.limits is not None else 0
+    return admin_pb2.RemovedClaim(
+        name=mark.claim, persistent_volume=mark.persistent_volume, capacity=capacity, used=account.bytes
+    )

@@ -18,6 +18,7 @@ from keelfs.core.model import FIRST_COOKIE, Volume
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity import claims
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
@@ -48,7 +49,10 @@ async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashReque
             reply.next.extend((hour.cookie, owner.cookie, entry.cookie))
             break
         parent, name = trash.origin_of(entry.name, None)
-        matches = search in name.lower() if search else not is_removed(parent)
+        if search:
+            matches = search in name.lower() or search in claims.mark_of(txn, entry.ino).claim.encode()
+        else:
+            matches = not is_removed(parent)
         if matches and _add(txn, reply, hour, owner, entry):
             parents.append(parent)
         if count % _STEP == 0:
@@ -70,6 +74,7 @@ def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _DirEntry, owner
             uid=int(owner.name),
             is_directory=inode.is_dir,
             bytes=quotas.of_directory(txn, inode.ino).bytes if inode.is_dir else inode.size,
+            claim=claims.removed_claim(txn, inode),
         )
     return inode is not None
 

@@ -20,6 +20,7 @@ from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity.claims import removed_claim
 from keelfs.metaserver.admin import junction_admin
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.background.trashed_trees import MOVES_STEP, listing_page, moves_per_entry
@@ -96,7 +97,12 @@ def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.TrashEntry:
     assert entry.inode is not None
     parent, name = trash.origin_of(entry.name, txn.get(keys.xattr(entry.dentry.ino, trash.FULL_NAME)))
     return admin_pb2.TrashEntry(
-        entry=entry.name, ino=entry.dentry.ino, parent=parent, name=name, attr=wire.encode_attr(entry.inode)
+        entry=entry.name,
+        ino=entry.dentry.ino,
+        parent=parent,
+        name=name,
+        attr=wire.encode_attr(entry.inode),
+        claim=removed_claim(txn, entry.inode),
     )
 
 

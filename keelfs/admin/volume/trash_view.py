@@ -3,6 +3,9 @@
 `rm -r` removes a tree from its leaves up, so the trash holds its parts, each with the inode number of its old directory.
 Restoring reassembles them inside the trash, deepest first, and then moves the top to its old place, so that the tree appears as
 a whole. Nothing that exists is replaced.
+
+A tree that was removed in one step is one entry, but files can have been removed from any directory in it: earlier, or
+afterwards to free their owners' quotas.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ class Removed(NamedTuple):
     name: bytes
     size: int
     is_dir: bool
+    claim: admin_pb2.RemovedClaim | None = None
 
 
 class MoveOutcome(NamedTuple):
@@ -106,6 +110,24 @@ class TrashView:
         self._by_ino = {item.ino: item for item in self.items}
         #: directory -> its former path; None: it no longer exists
         self._paths: dict[int, bytes | None] = {}
+        self._by_entry = {item.entry: item for item in self.items if item.is_dir}
+        #: directory that is no entry -> the entry that contains it, if any, and its path from there or from the root
+        self._places: dict[int, tuple[Removed | None, bytes | None]] = {}
+
+    def _locate(self, directory: int) -> tuple[Removed | None, bytes | None]:
+        """Return the entry that is or contains a directory, if any, and the directory's path from there or from the root."""
+        if (item := self._by_ino.get(directory)) is not None:
+            return item, b""
+        if directory not in self._places:
+            path = self.source.directory_path(directory)
+            names = (path or b"").split(b"/", 4)  # .trash/HOUR/OWNER/ENTRY/...
+            item = self._by_entry.get(names[3]) if len(names) == 5 and names[0] == b".trash" else None
+            self._places[directory] = (None, path) if item is None else (item, names[4])
+        return self._places[directory]
+
+    def above(self, item: Removed) -> Removed | None:
+        """The entry that is or contains the item's former directory, if that is in the trash."""
+        return self._locate(item.parent)[0]
 
     def path(self, item: Removed) -> bytes | None:
         """The former path, without a leading slash; None if its directory no longer exists."""
@@ -114,21 +136,22 @@ class TrashView:
 
     def _directory_path(self, ino: int) -> bytes | None:
         """The path of a directory, with a trailing slash unless it is the root."""
-        ancestors = []
-        while ino not in self._paths and (item := self._by_ino.get(ino)) is not None:
-            ancestors.append(item)
-            self._paths[ino] = None  # names from a forged dump may form a cycle
-            ino = item.parent
-        if ino not in self._paths:
-            self._paths[ino] = self.source.directory_path(ino)
-        for item in reversed(ancestors):
-            parent_path = self._paths[item.parent]
-            self._paths[item.ino] = None if parent_path is None else parent_path + item.name + b"/"
-        return self._paths[ancestors[0].ino if ancestors else ino]
+        ancestors: list[tuple[int, int, bytes]] = []  # a directory, one above it, and the path between them
+        directory = ino
+        while directory not in self._paths:
+            item, path = self._locate(directory)
+            self._paths[directory] = path if item is None else None  # names from a forged dump may form a cycle
+            if item is not None:
+                ancestors.append((directory, item.parent, item.name + b"/" + (path or b"")))
+                directory = item.parent
+        for directory, parent, between in reversed(ancestors):
+            parent_path = self._paths[parent]
+            self._paths[directory] = None if parent_path is None else parent_path + between
+        return self._paths[ino]
 
     def is_top(self, item: Removed) -> bool:
         """Whether this is the top of a removed tree: its former directory is not in the trash."""
-        return item.parent not in self._by_ino
+        return self.above(item) is None
 
     def below(self, path: bytes) -> list[Removed]:
         """Everything removed at or below a path; the path of the root is empty."""
@@ -151,11 +174,11 @@ class TrashView:
         chosen = {item.ino: item for item in items}
         if not to:
             for item in items:
-                while (ancestor := self._by_ino.get(item.parent)) is not None and ancestor.ino not in chosen:
+                while (ancestor := self.above(item)) is not None and ancestor.ino not in chosen:
                     chosen[ancestor.ino] = item = ancestor
         moves = []
         for item in sorted(chosen.values(), key=lambda entry: self._depth(entry, chosen), reverse=self.source.assembles):
-            parent = item.parent if item.parent in chosen or not to else to
+            parent = item.parent if not to or self._chosen_above(item, chosen) is not None else to
             moves.append(
                 (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
             )
@@ -167,10 +190,13 @@ class TrashView:
                 outcomes.append(MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail))
         return outcomes
 
-    @staticmethod
-    def _depth(item: Removed, chosen: dict[int, Removed]) -> int:
+    def _chosen_above(self, item: Removed, chosen: dict[int, Removed]) -> Removed | None:
+        ancestor = self.above(item)
+        return None if ancestor is None else chosen.get(ancestor.ino)
+
+    def _depth(self, item: Removed, chosen: dict[int, Removed]) -> int:
         depth = 0
-        while (ancestor := chosen.get(item.parent)) is not None and depth < len(chosen):
+        while (ancestor := self._chosen_above(item, chosen)) is not None and depth < len(chosen):
             item, depth = ancestor, depth + 1
         return depth
 
@@ -179,6 +205,7 @@ def _items(page: admin_pb2.TrashPage) -> Iterable[Removed]:
     for entry in page.entries:
         fields = Attr(entry.attr).fields
         is_dir = fields.mode & _TYPE == _DIR
+        claim = entry.claim if entry.HasField("claim") else None
         yield Removed(
-            page.hour, page.uid, page.directory, entry.entry, entry.ino, entry.parent, entry.name, fields.size, is_dir
+            page.hour, page.uid, page.directory, entry.entry, entry.ino, entry.parent, entry.name, fields.size, is_dir, claim
         )

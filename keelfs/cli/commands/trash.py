@@ -218,19 +218,22 @@ def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool
     if as_json:
         emit_json(facts)
         return
-    emit_table(
-        "",
-        ("removed (UTC)", "owner", "size", "path"),
-        (
-            (
-                record["hour"],
-                USERS.name(record["uid"]),
-                "directory" if record["directory"] else size_text(record["size"]),
-                record["path"],
-            )
-            for record in facts
-        ),
-    )
+    columns = ("removed (UTC)", "owner", "size", "path", *["claim"] * any(record["claim"] for record in facts))
+    emit_table("", columns, (_row(record)[: len(columns)] for record in facts))
+
+
+def _row(record: dict[str, Any]) -> tuple[str, ...]:
+    size, name = "directory" if record["directory"] else size_text(record["size"]), ""
+    if claim := record["claim"]:
+        size = size_text(claim["used"]) + (f" of {size_text(claim['capacity'])}" if claim["capacity"] else "")
+        name = f"{claim['namespace']}/{claim['name']}" if claim["name"] else claim["persistent_volume"]
+    return record["hour"], USERS.name(record["uid"]), size, record["path"], name
+
+
+def _describe_claim(claim: admin_pb2.RemovedClaim) -> dict[str, Any]:
+    namespace, _, name = claim.name.partition("/")
+    sizes = {"capacity": claim.capacity, "used": claim.used}
+    return {"namespace": namespace, "name": name, "persistent_volume": claim.persistent_volume, **sizes}
 
 
 def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
@@ -245,6 +248,7 @@ def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
         "directory": item.is_dir,
         "place": path is not None,
         "entry": f".trash/{item.hour}/{item.uid}/{os.fsdecode(item.entry)}",
+        "claim": None if item.claim is None else _describe_claim(item.claim),
     }
 
 

@@ -15,8 +15,10 @@ import grpc
 import pytest
 
 from keelfs.base.pidfd import pidfd_open
+from keelfs.client.attr import Attr
 from keelfs.config import own_certificates
 from keelfs.dashboard.pages import PAGES
+from keelfs.metaserver.activity import claims
 from keelfs.protos import admin_pb2, admin_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.report_pb2 import MountReport
@@ -314,3 +316,17 @@ def test_an_insecure_dashboard_needs_no_login_and_exits_with_its_server(home):
         plain.server.kill()
         assert select.select([pidfd], [], [], DEADLINE_S)[0]
         os.close(pidfd)
+
+
+@pytest.mark.full
+async def test_the_trash_shows_and_finds_a_deleted_claim_by_its_name(cluster, admin):
+    client = await connect(cluster.url)
+    ino = Attr((await client.change(pb.Request(mkdir=pb.MkDir(parent=client.root, name=b"pvc-1", mode=0o755)))).attr).ino
+    for name, value in ((claims.MARK, b"pvc-1"), (claims.CLAIM_NAME, b"vision/projects")):
+        await client.change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value)))
+    await client.close()
+    cluster.keelfs("quota", "set", f"{cluster.url}/pvc-1", "--bytes", "5GiB")
+    cluster.keelfs("file", "remove", f"{cluster.url}/pvc-1")
+    text = admin.get("/trash?search=Vision/pro").text
+    assert "/pvc-1/ (claim vision/projects)" in text
+    assert "0 B of 5 GiB" in text

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import json
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,9 +13,10 @@ from typing import Any
 import grpc
 import pytest
 
-from keelfs.core import machine
+from keelfs.core import machine, reads
 from keelfs.core.cluster import formats
-from keelfs.core.entry import CreateSnapshot
+from keelfs.core.entry import QUOTA_USER, CreateSnapshot, SetAttrValid
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.tree import ControllerTree
@@ -29,6 +32,7 @@ from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, reading, scene_in, source
+from tests.kit.real.cluster import keelfs
 
 
 @pytest.fixture
@@ -358,3 +362,52 @@ async def test_a_foreign_volume_of_the_same_name_is_neither_used_nor_destroyed(s
 def test_quantity_parses_kubernetes_quantities() -> None:
     sizes = {"1Gi": 2**30, "1G": 10**9, "1.5Ki": 1536, "2k": 2000, "1e3": 1000, "1E": 10**18, "1500m": 2, "7": 7}
     assert {text: quantity(text) for text in sizes} == sizes
+
+
+async def run_as_admin(scene: Scene, *words: str) -> str:
+    """Run `keelfs trash` on the volume, and return its output."""
+    files = {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"}
+    env = {f"KEELFS_TLS_{name}": str(scene.site.certs / file) for name, file in files.items()}
+    url = f"keel://{scene.site.admin.listen}/vol"
+    return (await asyncio.to_thread(keelfs, "trash", words[0], url, *words[1:], env=env)).stdout
+
+
+@pytest.mark.full
+async def test_an_administrator_finds_a_deleted_claim_in_the_trash_and_brings_it_back(scene: Scene) -> None:
+    volume = await scene.create("pvc-a")
+    await scene.fill("k8s/pvc-a/file", 8192)
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    claim = {"namespace": "team", "name": "data", "persistent_volume": "pvc-a", "capacity": 1 << 20, "used": 8192}
+    listed = json.loads(await run_as_admin(scene, "list", "--json"))
+    assert {record["path"]: record["claim"] for record in listed if record["claim"]} == {"k8s/pvc-a": claim}
+    assert "8 KiB of 1 MiB k8s/pvc-a team/data" in " ".join((await run_as_admin(scene, "list")).split())
+    await run_as_admin(scene, "restore", "k8s/pvc-a")
+    assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/file"}
+    assert await scene.quotas() == {"k8s/pvc-a": 1 << 20}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("forged", [b"team/\x1b[2J", b"team/<b>", b"\xff/data", b"team/" + b"a" * 300])
+async def test_the_trash_ignores_a_forged_name_of_a_claim(scene: Scene, forged: bytes) -> None:
+    volume = await scene.create("pvc-a")
+    await scene.change(setxattr=pb.SetXattr(ino=await scene.ino("k8s/pvc-a"), name=claims.CLAIM_NAME, value=forged))
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    async with scene.site.admin.admin_stub() as stub:
+        reply = await stub.RecentTrash(admin_pb2.RecentTrashRequest(volume="vol"))
+    assert [entry.claim.name for entry in reply.entries if entry.HasField("claim")] == [""]
+
+
+@pytest.mark.full
+async def test_a_deleted_claim_comes_back_whole_if_only_some_owners_have_quotas(scene: Scene) -> None:
+    volume = await scene.create("pvc-a")
+    await scene.mkdir("k8s/pvc-a/of-root")
+    await scene.fill("k8s/pvc-a/of-root/file", 1)
+    file = await scene.ino("k8s/pvc-a/of-root/file")
+    await scene.change(setattr=pb.SetAttr(ino=file, valid=SetAttrValid.UID, uid=7))
+    async with scene.site.admin.admin_stub() as stub:
+        account = admin_pb2.QuotaAccount(volume="vol", kind=QUOTA_USER, number=7)
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, bytes=1 << 30))
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    assert reads.getattr(scene.site.server.resources.store, file).flags & TRASHED, "it is an entry of its own"
+    await run_as_admin(scene, "restore", "k8s/pvc-a")
+    assert await scene.stat("k8s/pvc-a/of-root/file") is not None
