@@ -5,6 +5,8 @@ local        -          reads; its session exists only on this node, and changes
 others       is up      has a session of the source (forwarded_session.py)
 others       is down    existing mounts can read, and their changes wait; new ones are treated as local until the source is back
 others       went back  is treated as local, if the source has lost changes that this mirror has
+
+A new mount with strong consistency is refused instead of being treated as local, because it would read an old state.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from keelfs.core.model import Ino, SessionRecord
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.follower import Follower
-from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
+from keelfs.metaserver.mirror.forwarded_session import AWAY, BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.resources import ServerResources
@@ -42,6 +44,9 @@ _log = get_logger(__name__)
 _ATTACH_S: Final = 3.0
 _RETRY_S: Final = 0.2
 _CHECK_INTERVAL_S: Final = 1.0
+_NO_SOURCE: Final = AWAY._replace(
+    detail="this mirror has no session at its source, which strong consistency needs; see `keelfs mirror status`"
+)
 _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to its source with renewed certificates")
 
 
@@ -82,6 +87,8 @@ class ForwardedSessions:
         volume, identity = permit.subtree.volume, permit.caller.identity
         attachment = await self._attach_at_source(attach, permit)
         if attachment is None:
+            if strong and not attach.session:
+                raise AttachRefused(_NO_SOURCE)
             session = self._mirrored_session(attach, volume)
             if session is None or session.identity != identity:
                 return None
@@ -187,12 +194,22 @@ class ForwardedSessions:
         position = history.position(self._txn)
         client.position = history.encode(position)
         reason = "it does not answer in time"
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + (_ATTACH_S if self._is_reachable() else _ATTACH_S / 3)
+        limit = asyncio.timeout_at(deadline_s)
+
+        def wait_like_a_mount() -> None:
+            # The source is alive, but a new session may have to wait there for a lease or for the grace period. Giving up would
+            # make the mount read-only.
+            if not attach.session and not limit.expired():
+                limit.reschedule(deadline_s + self._sessions.ttl_s)
+
         try:
-            async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
+            async with limit:
                 while True:
                     for node in sorted(self._source.source.split(","), key=lambda node: node != self._source.leader):
                         try:
-                            attachment = await self._source.attach(node, relayed)
+                            attachment = await self._source.attach(node, relayed, wait_like_a_mount)
                             if self._is_direct:
                                 self._follower.prefer(self._source.leader)
                             return attachment
@@ -206,6 +223,7 @@ class ForwardedSessions:
                                 return None
                             if ended.end is not None and ended.end.code != End.UNAVAILABLE:
                                 raise AttachRefused(ending_of(ended)) from ended
+                        limit.reschedule(deadline_s)
                     await asyncio.sleep(_RETRY_S)
         except TimeoutError:
             _log.warning("cannot open a session at the source for a mount", client=attach.client, reason=reason)

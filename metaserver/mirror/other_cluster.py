@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
@@ -226,10 +226,12 @@ class OtherCluster:
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 
-    async def attach(self, node: str, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached]:
+    async def attach(
+        self, node: str, attach: meta_pb2.Attach, on_connected: Callable[[], None] = lambda: None
+    ) -> tuple[ClientStream, meta_pb2.Attached]:
         """Ask `node` for the leader, and attach a session there. If the leader is unreachable, use a follower's tunnel.
 
-        Raises CallFailed, Disconnected, TimeoutError.
+        `on_connected` is called before the attach is sent. Raises CallFailed, Disconnected, TimeoutError.
         """
         admin = admin_pb2_grpc.AdminStub(self._channel_to(node))
         try:
@@ -248,6 +250,7 @@ class OtherCluster:
         self.leader = node
         followers = [member for member in members.members if member != leader] if responder == leader else [responder]
         stream, is_direct = await _connect(leader.client, [member.client for member in followers[:_FOLLOWERS_MAX]], tls)
+        on_connected()
         if not is_direct:
             detour = meta_pb2.Attach(detour=True)
             detour.MergeFrom(attach)

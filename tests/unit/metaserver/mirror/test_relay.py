@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from keelfs.core import keys
-from keelfs.metaserver.mirror import forwarded_session
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.mirror import forwarded_session, forwarded_sessions
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
@@ -144,6 +145,8 @@ async def test_while_the_source_is_down_reads_succeed_and_changes_wait(tmp_path,
                 assert not (await peer.lookup(b"mine")).errno
             assert (await new.create(b"no")).errno == errno.EROFS
             assert (await strong.lookup(b"mine")).errno == errno.ETIMEDOUT
+            with pytest.raises(Disconnected, match="strong consistency"):
+                await copy.peer(consistency=meta_pb2.STRONG)
             waiting = asyncio.create_task(resumed.create(b"waits"))
             async with serving(home, volume=False, **address):
                 assert (await resumed.ending())[1] == "source-back"
@@ -171,6 +174,17 @@ async def test_a_mirror_disconnects_from_a_silent_source(tmp_path, monkeypatch):
 
 
 @pytest.mark.full
+async def test_a_new_mount_that_has_to_wait_at_the_source_does_not_become_read_only(tmp_path, monkeypatch):
+    """The source waits like this for a lease on the mount's path, and for the grace period after a switchover."""
+    async with sites(tmp_path, "away") as (source, copy):
+        peer = await source.peer()
+        await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"claim", mode=0o755))
+        await equal(source, copy)
+        monkeypatch.setattr(forwarded_sessions, "_ATTACH_S", 1.0)
+        monkeypatch.setattr(Admission, "reach", lambda *_: asyncio.sleep(1.5))
+        assert not (await (await copy.peer(subdir=b"claim")).create(b"log")).errno
+
+
 async def test_a_strong_read_sees_the_sources_latest_change(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         source_peer, mirror_peer = await source.peer(), await copy.peer(consistency=meta_pb2.STRONG)
