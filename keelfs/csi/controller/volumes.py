@@ -249,5 +249,6 @@ def _occupied(entry: CatalogEntry) -> CsiError:
     return CsiError(
         StatusCode.FAILED_PRECONDITION,
         f"/{entry.path} exists in volume {entry.handle.volume}, and was not created for this claim. Use another name for the "
-        "claim, or delete the PersistentVolume of its predecessor, or move the directory away",
+        "claim. If the directory does not belong to a claim of another site, you can also delete the PersistentVolume of its "
+        "predecessor, or move the directory away",
     )

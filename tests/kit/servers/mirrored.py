@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
 from keelfs.core import keys, machine
@@ -107,3 +108,15 @@ async def hand_over(source, copy, store=EAST, mirrors=1):
     )
     async with mirror_stub(source) as stub:
         await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))
+
+
+def pause_calls(monkeypatch, module, name):
+    """Make the coroutine function `module.name` wait until the returned event is set."""
+    released, step = asyncio.Event(), getattr(module, name)
+
+    async def delayed_step(*arguments):
+        await released.wait()
+        return await step(*arguments)
+
+    monkeypatch.setattr(module, name, delayed_step)
+    return released

@@ -3,28 +3,41 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import closing
 
 import grpc
 import pytest
+from cryptography import x509
 
 from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import history
 from keelfs.core.entry import SetQuota
+from keelfs.metaserver.access import tokens
 from keelfs.metaserver.admin import forwarding, relay
 from keelfs.metaserver.admin.call_rules import FORWARDED, RULES
 from keelfs.metaserver.mirror import switchover
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.rpc.admin_client import AdminClient
-from tests.kit.servers.mirrored import EAST, WEST, create_mirror_data, equal, hand_over, report_copied, sites, state_of
+from tests.kit.servers.mirrored import (
+    EAST,
+    WEST,
+    create_mirror_data,
+    equal,
+    hand_over,
+    pause_calls,
+    report_copied,
+    sites,
+    state_of,
+)
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.access.test_mirror_grants import mirrored
+from tests.unit.metaserver.access.mirror_site import mirrored
 from tests.unit.metaserver.access.token_site import LIMIT, signed_token
 from tests.unit.metaserver.admin_calls import METHODS, admin_connection, changes, is_denied, token_connection
-from tests.unit.metaserver.mirror.test_hand_over import pause_calls
 
 ROOT = {"volume": "vol"}
 SUB = {"volume": "vol", "path": b"own/sub"}
@@ -114,6 +127,22 @@ async def test_an_issuer_revokes_its_token_through_a_mirror(tmp_path):
         for site in (copy, source):
             with pytest.raises(Exception, match="was revoked"):
                 await site.client("team").peer(token=token)
+
+
+async def test_a_dashboard_at_a_mirror_acts_in_its_visitors_name(tmp_path):
+    async with mirrored(tmp_path) as (source, copy), admin_connection(source.admin) as admin:
+        await with_tenant(source, copy, admin)
+        copy.client("bob")  # creates its certificate
+        chain = x509.load_pem_x509_certificates((source.certs / "bob.crt").read_bytes())
+        key = (source.certs / "bob.key").read_bytes()
+        cursor = (await admin.ok("Changelog.Stat")).cursor
+        async with admin_connection(copy.admin) as dashboard:
+            for actions in (False, True):
+                login = tokens.create_login(time.time(), 600, chain, key, actions=actions)
+                dashboard.metadata = ((ADDRESS_KEY, "10.0.0.1"), (LOGIN_KEY, login))
+                assert is_denied(await dashboard("Admin.SetQuota", account=SUB, inodes=7)) != actions
+            assert is_denied(await dashboard("Admin.SetQuota", account=ROOT, inodes=7))
+        assert [change.identity for change in await changes(admin, volume="vol", cursor=cursor)] == ["bob/dashboard"]
 
 
 async def test_a_read_only_mirror_forwards_nothing_and_still_lists_policies(tmp_path):

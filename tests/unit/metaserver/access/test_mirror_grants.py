@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -13,32 +12,14 @@ from keelfs.core.cluster import succession
 from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.mirror import promotion
 from keelfs.protos import meta_pb2 as pb
-from keelfs.tls.certificates import make_node
-from keelfs.tls.contexts import TlsFiles
-from tests.kit.servers.granted import Site, secured
-from tests.kit.servers.mirrored import create_mirror_data, equal
-from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.servers.mirrored import equal
+from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
+from tests.unit.metaserver.access.mirror_site import mirrored
 from tests.unit.metaserver.access.token_site import LIMIT, signed_token
 from tests.unit.metaserver.admin_calls import Failure, admin_connection, changes, is_denied, outcome_of, token_connection
 
 pytestmark = pytest.mark.full
-
-
-@asynccontextmanager
-async def mirrored(directory, mode=Mode.READ_WRITE):
-    async with secured(directory) as source:
-        await source.admin.make_volume()
-        await source.grant("node:m1", Role.MIRROR, mode=mode)
-        make_node(source.certs, "m1", ["127.0.0.1"])
-        create_mirror_data(source.admin, directory / "mirror")
-        async with serving(directory / "mirror", volume=False, tls=TlsFiles.of(source.certs, "m1")) as harness:
-            copy = Site(harness, source.certs)
-            await until(lambda: grant_table.of_name(copy.server.store, "node:server"), "the grant of the source's node")
-            try:
-                yield source, copy
-            finally:
-                await copy.close()
 
 
 async def test_a_mount_at_a_mirror_is_confined_and_is_closed_when_its_grant_is_revoked(tmp_path):

@@ -27,6 +27,7 @@ from tests.kit.servers.mirrored import (
     equal,
     hand_over,
     mirror_stub,
+    pause_calls,
     promote,
     report_copied,
     sites,
@@ -51,18 +52,6 @@ async def problems(site):
 
 def stores(site):
     return {volume.name: json.loads(volume.settings_json)["store"] for volume in reads.volumes(site.server.store)}
-
-
-def pause_calls(monkeypatch, module, name):
-    """Make the coroutine function `module.name` wait until the returned event is set."""
-    released, step = asyncio.Event(), getattr(module, name)
-
-    async def delayed_step(*arguments):
-        await released.wait()
-        return await step(*arguments)
-
-    monkeypatch.setattr(module, name, delayed_step)
-    return released
 
 
 async def test_switchover_and_failback_swap_roles_and_stores_and_other_mirrors_follow(tmp_path):
