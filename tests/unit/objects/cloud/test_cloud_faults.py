@@ -33,6 +33,7 @@ from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import (
     KeysRefused,
+    NoBucket,
     ObjectDenied,
     ObjectMissing,
     ObjectStoreError,
@@ -67,8 +68,8 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
     [
         (404, "NoSuchKey", ObjectMissing, False),
         (404, "BlobNotFound", ObjectMissing, False),
-        (404, "NoSuchBucket", ObjectStoreError, False),
-        (404, "ContainerNotFound", ObjectStoreError, False),
+        (404, "NoSuchBucket", NoBucket, False),
+        (404, "ContainerNotFound", NoBucket, False),
         (403, "AccessDenied", ObjectDenied, True),
         (403, "SomethingNew", ObjectDenied, True),
         (400, "ExpiredToken", KeysRefused, True),
