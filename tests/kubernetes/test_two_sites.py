@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +18,7 @@ from tests.kubernetes.guide_shell import TWO_SITES, in_shell
 from tests.kubernetes.harness import clouds, snapshots
 from tests.kubernetes.harness.clouds import Cloud
 from tests.kubernetes.harness.cluster import Kubernetes, running
+from tests.kubernetes.harness.control_plane import HOSTS
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.report import describe
@@ -89,8 +89,10 @@ class TwoSites:
         }
         follow([block for block in blocks_of(TWO_SITES, "kubernetes") if start < block.span[0] < end], self.shell, placeholders)
 
-    def wait_for_copy(self, mirror: Cloud) -> None:
-        assert self.shell(f"wait_for_copy {mirror.name} && echo done") == "done\n"
+    def run(self, script: str) -> None:
+        """Like `shell`, but the script must succeed."""
+        output = self.shell(f"exec 2>&1; set -e; {script}; echo succeeded")
+        assert output.endswith("succeeded\n"), output
 
     def epochs_of_owners(self) -> dict[str, int]:
         statuses = {cloud.name: _mirror_status(cloud) for cloud in (self.east, self.west)}
@@ -178,7 +180,7 @@ def test_pods_at_the_mirror_read_the_data_set_while_the_bucket_of_the_source_is_
     east, west = (cloud.cluster.namespace("training") for cloud in (sites.east, sites.west))
     digest = "cat /data/* | md5sum"
     expected = _output(east, f"head -c 20M /dev/urandom > /data/large; {digest}")
-    sites.wait_for_copy(sites.west)
+    sites.run("wait_for_copy west")
     with sites.west.without_store_of(sites.east):
         assert _output(west, digest) == expected  # no mount at the west has ever read the large file
     _output(east, "rm /data/large")
@@ -219,6 +221,21 @@ def test_everything_that_a_claim_does_works_at_the_mirror(sites: TwoSites) -> No
     assert team.name in mirror.keelfs("trash", "list", "keel://localhost/main").stdout
 
 
+def test_the_owner_works_without_its_load_balancers_although_its_nodes_give_out_their_addresses(sites: TwoSites) -> None:
+    owner = Release(sites.east.cluster)
+    writers = [_start_writer(cloud.cluster) for cloud in (sites.east, sites.west)]
+    owner.namespace.kubectl("delete", "services", "--selector=app.kubernetes.io/component=site")
+    try:
+        eventually(lambda: "east-" not in (sites.east.cluster.site.directory / HOSTS).read_text(), "the end of the names")
+        owner.restart("statefulset/keelfs-meta")
+        _stop_and_check(writers[0])
+        _stop_and_check(_start_writer(sites.east.cluster))
+        assert _output(sites.west.cluster.namespace("training"), "cat /data/100") == "100 300\n"
+    finally:
+        sites.run("deploy east")
+    _stop_and_check(writers[1])
+
+
 @pytest.mark.examples(page=TWO_SITES)
 def test_pods_at_both_sites_lose_no_line_in_a_switchover_an_upgrade_and_a_failback(sites: TwoSites) -> None:
     writers = [_start_writer(cloud.cluster) for cloud in (sites.east, sites.west)]
@@ -233,13 +250,10 @@ def test_pods_at_both_sites_lose_no_line_in_a_switchover_an_upgrade_and_a_failba
 def test_a_promotion_survives_upgrades_and_the_lost_site_is_rebuilt(sites: TwoSites) -> None:
     writer = _start_writer(sites.west.cluster)
     sites.follow("8.", "Rebuild a site")
-    output = sites.shell("set -e; deploy west --set volume.backups=12; deploy east --set volume.backups=12; echo done")
-    assert output.endswith("\ndone\n"), output
+    sites.run("deploy west --set volume.backups=12; deploy east --set volume.backups=12")
     assert not _mirror_status(sites.west)["is_mirror"]
     assert _mirror_status(sites.east)["replaced_by"]
     sites.follow("Rebuild a site", "Next")
     assert list(sites.epochs_of_owners()) == ["east"]
     _stop_and_check(writer)
-    for cloud in (sites.east, sites.west):
-        is_healthy = partial(Release(cloud.cluster).keelfs, "status", "--check", check=False)
-        eventually(lambda: is_healthy().returncode == 0, f"the health of the {cloud.name}")  # noqa: B023
+    sites.run("for site in east west; do until at $site status --check; do sleep 1; done; done")
