@@ -63,8 +63,7 @@ def warn_unless_copied(client: AdminClient, change: str, volume: str = "") -> No
             time.sleep(_POLL_S)
             missing = group.missing_copies(missing.index)
     except ClientError as error:  # the caller may have revoked its own role
-        if error.errno != errno.EROFS:  # a mirror has no copies of its own
-            say(f"warning: cannot tell whether {change} is backed up yet: {error}. Check `keelfs status`")
+        say(f"warning: cannot tell whether {change} is backed up yet: {error}. Check `keelfs status`")
         return
     if missing.backups:
         say(

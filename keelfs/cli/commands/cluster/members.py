@@ -62,9 +62,9 @@ def remove(
             groups.require_other_voter(other_groups, name)
             also = "removes the node even if that leaves a Raft group without a reachable majority"
             objections.require(client, lambda view: objections.to_removal(view, name), force_also=also)
-        has_grant = False  # nodes have grants if the cluster has mirrors
+        has_grant = False  # nodes have grants if the cluster has mirrors, but a mirror cannot revoke one
         with suppress(ClientError):
-            has_grant = bool(client.grants(NODE + name).grants_json)
+            has_grant = bool(client.grants(NODE + name).grants_json) and not client.mirror_status().is_mirror
         # Begin with the first Raft group. Otherwise the node would rejoin the other groups.
         if joining.find(membership, name) is not None:
             client.remove_member(name, force=force)

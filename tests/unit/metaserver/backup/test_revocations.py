@@ -66,12 +66,13 @@ async def test_a_revocation_warns_about_backups_and_mirrors_that_lack_it(
     assert "withdrawn after that time may be back" in (await bucket.restore(tmp_path / "new")).summary()[-1]
 
 
-@pytest.mark.parametrize("has_grant", [True, False])
+@pytest.mark.parametrize(("has_grant", "is_mirror"), [(True, False), (False, False), (True, True)])
 def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], has_grant: bool
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], has_grant: bool, is_mirror: bool
 ) -> None:
     client, node = Mock(), Mock()
     node.name = "n3"
+    client.mirror_status.return_value.is_mirror = is_mirror  # a mirror revokes nothing
     client.members.return_value.members = [node]
     client.grants = lambda name: Mock(grants_json=has_grant and name == grants.NODE + "n3" and not client.remove_member.called)
     client.missing_copies = lambda: Mock(backups=client.remove_member.called, mirrors=[])
@@ -80,7 +81,7 @@ def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
     monkeypatch.setattr(objections, "require", Mock())
     monkeypatch.setattr(revoking, "COPY_TIMEOUT_S", 0)
     members.remove("n3")
-    assert ("the node's grant is in effect, but not backed up yet" in capsys.readouterr().err) == has_grant
+    assert ("the node's grant is in effect, but not backed up yet" in capsys.readouterr().err) == (has_grant and not is_mirror)
 
 
 @pytest.mark.parametrize("known_from", ["the log", "the log after damage", "a base"])

@@ -16,7 +16,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
 from tests.kit.real.tcp_proxy import Proxy
-from tests.kit.servers.mirrored import create_mirror_data, equal, promote, sites
+from tests.kit.servers.mirrored import create_mirror_data, equal, pause_calls, promote, sites
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.stores.object_servers import free_port
 from tests.kit.waiting import until
@@ -181,8 +181,11 @@ async def test_a_new_mount_that_has_to_wait_at_the_source_does_not_become_read_o
         await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"claim", mode=0o755))
         await equal(source, copy)
         monkeypatch.setattr(forwarded_sessions, "_ATTACH_S", 1.0)
-        monkeypatch.setattr(Admission, "reach", lambda *_: asyncio.sleep(1.5))
-        assert not (await (await copy.peer(subdir=b"claim")).create(b"log")).errno
+        resume = pause_calls(monkeypatch, Admission, "reach")
+        attaching = asyncio.create_task(copy.peer(subdir=b"claim"))
+        assert not (await asyncio.wait([attaching], timeout=1.5))[0]
+        resume.set()
+        assert not (await (await attaching).create(b"log")).errno
 
 
 async def test_a_strong_read_sees_the_sources_latest_change(tmp_path):
