@@ -186,7 +186,7 @@ async def test_a_scheduled_snapshot_is_created_exactly_once_across_a_failover(tm
 async def test_a_mirror_runs_no_schedules_or_backups_until_promoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[schedules.Schedules] = []
 
-    async def run(task: schedules.Schedules) -> None:
+    async def run(task: schedules.Schedules, uptime_s: float = 0.0) -> None:
         started.append(task)
         await asyncio.Event().wait()
 
