@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import grpc
 
-#: gRPC's text for a call that never had a connection.
-NOT_SENT: Final = "failed to connect"
+#: gRPC's texts for a call that never had a connection. Older releases have the last one for an unknown host.
+_NOT_SENT: Final = ("failed to connect", "errors resolving", "DNS resolution failed")
 
 
 def trailers_of(error: grpc.RpcError) -> dict[str, str]:
@@ -15,7 +15,12 @@ def trailers_of(error: grpc.RpcError) -> dict[str, str]:
     return {key: str(value) for key, value in metadata}  # in older releases of grpcio, dict(metadata) fails
 
 
+def is_unsent(error: grpc.RpcError) -> bool:
+    """Return whether the call failed before it had a connection, and so had no effect."""
+    return error.code() is grpc.StatusCode.UNAVAILABLE and any(text in (error.details() or "") for text in _NOT_SENT)
+
+
 def is_interruption(error: grpc.RpcError) -> bool:
     """Return whether the node may have started the call before it lost its leadership, the volume or the connection."""
-    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and NOT_SENT not in (error.details() or "")
+    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and not is_unsent(error)
     return was_sent and trailers_of(error).get("keelfs-reason") in ("not-leader", "moving", None)

@@ -44,7 +44,7 @@ from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.access_calls import AccessCalls
 from keelfs.protocol.cursors import NODES_KEY, refusal_of
 from keelfs.protocol.file_calls import FileCalls
-from keelfs.protocol.grpc_errors import NOT_SENT, is_interruption, trailers_of
+from keelfs.protocol.grpc_errors import is_interruption, is_unsent, trailers_of
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -796,7 +796,7 @@ class AdminClient(FileCalls, AccessCalls):
             # Only an interrupted long call extends the retry deadline. Otherwise a slow refusal would be retried forever.
             if (timeout_s or 0) >= _LONG_TIMEOUT_S and is_interruption(error):
                 failure.worked_s = time.monotonic() - began_s
-            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or NOT_SENT in (error.details() or ""))
+            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or is_unsent(error))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 may_resend = True
                 self._try_last(node)

@@ -18,7 +18,7 @@ from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror.other_cluster import certificates, open_channel
-from keelfs.protocol.grpc_errors import NOT_SENT, trailers_of
+from keelfs.protocol.grpc_errors import is_unsent, trailers_of
 from keelfs.protos.referral import NO_RELAY, RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
@@ -88,7 +88,7 @@ class Relay:
                     self._failed_s[address] = time.monotonic()
                 if not is_unavailable or "keelfs-reason" in trailers:
                     await call.abort(error.code(), text, tuple(trailers.items()))
-                if NOT_SENT not in text:
+                if not is_unsent(error):
                     raise interrupted(f"the connection to the node at {address} broke") from error
         raise AdminError(errno.EAGAIN, "not-leader", f"this node cannot reach {' or '.join(route.addresses)}; try again")
 

@@ -43,6 +43,12 @@ async def test_calls_relayed_by_a_follower_share_one_channel_and_keep_the_limits
         assert (await call("Admin.GetQuota", volume=site.volume, path=b"a")).reason == "not-leader"
 
 
+async def test_a_call_that_cannot_be_relayed_to_an_unknown_host_may_be_sent_elsewhere(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(site.followers[0].server.ports._gate, "_route", lambda *_: relay.Route(("leader.invalid:7421",)))
+    async with at_follower(site) as call:
+        assert (await call("Changelog.Sync", volume=site.volume)).reason == "not-leader"
+
+
 async def require_confined(admin: AdminConnection, call: AdminConnection, volume: str) -> None:
     """Assert that the token of `call` confines its `Meta` calls to the directory "a".
 
