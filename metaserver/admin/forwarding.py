@@ -137,6 +137,10 @@ class Forwarding(AdminPortService):
             try:
                 reply, *receipt = await owner.call_serialized(path, request, metadata)
             except CallFailed as error:
+                is_old = error.reason == "unauthenticated" and (relay.TOKEN_KEY, relay.NO_TOKEN) in metadata
+                if is_old or error.code is grpc.StatusCode.UNIMPLEMENTED:
+                    message = f"the source does not accept this call from a mirror; upgrade its servers, or ask {record.source}"
+                    raise AdminError(errno.ENOSYS, "refused", message) from error
                 raise _refusal(error) from error
         await self._await_record(record.cluster, int.from_bytes(b"".join(receipt)))
         return reply
@@ -156,8 +160,8 @@ class Forwarding(AdminPortService):
 
 def _client_metadata(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return the metadata that names a caller to the owner. A dashboard's visitor is named like any other caller."""
-    token = [(relay.TOKEN_KEY, metadata[relay.TOKEN_KEY])] if caller.token is not None else []
-    return [(relay.CLIENT_KEY, relay.describe(caller)), *token]
+    authorization = relay.NO_TOKEN if caller.token is None else metadata[relay.TOKEN_KEY]
+    return [(relay.CLIENT_KEY, relay.describe(caller)), (relay.TOKEN_KEY, authorization)]
 
 
 def _refusal(error: CallFailed) -> Exception:
@@ -169,6 +173,4 @@ def _refusal(error: CallFailed) -> Exception:
     if error.reason:
         junction = tuple([(key, value) for key, value in error.trailers.items() if key == "keelfs-junction"])
         return AdminError(error.errno, error.reason, str(error), junction)
-    if error.code is grpc.StatusCode.UNIMPLEMENTED:
-        return AdminError(errno.ENOSYS, "refused", "the source of this mirror does not know this call; upgrade its servers")
     return relay.interrupted("the connection from this mirror to its source broke")

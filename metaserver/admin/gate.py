@@ -180,6 +180,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def _authenticate(self, caller: RemoteCaller, authorization: str | None, volume: str) -> RemoteCaller:
         """Return the bearer of the call's token, or `caller` if there is no token. Raises Unauthenticated, AdminError."""
+        if caller.mirror is not None and authorization == relay.NO_TOKEN:
+            authorization = None
         if authorization is None and (caller.name or caller.insecure):
             return caller
         scheme, _, token = (authorization or "").partition(" ")
