@@ -166,6 +166,15 @@ def test_the_values_of_a_mirror_must_fit_its_secret(spec: WantedSecrets, message
         issue(spec, site_secret(), NOW_S)
 
 
+@pytest.mark.parametrize("client", ["west-admin", "west-csi"])
+def test_a_client_cannot_have_the_name_of_a_mirrors_administrator_or_driver(client: str) -> None:
+    """The Job would give that client their grants."""
+    mirrors = {**EAST.site.mirrors, "north": MirrorValues(["n"], clients=[client])}
+    for spec in (replace(EAST, clients=[client]), replace(EAST, site=replace(EAST.site, mirrors=mirrors))):
+        with pytest.raises(ClientError, match=f"rename the client {client}"):
+            issue(spec, {}, NOW_S)
+
+
 def test_a_site_cannot_change_the_names_of_its_nodes() -> None:
     with pytest.raises(ClientError, match=r'set site\.mirrorName to ""'):
         issue(WEST, issue(WANTED, {}, NOW_S) | site_secret(), NOW_S)

@@ -85,6 +85,7 @@ class WantedSecrets:
 def issue(spec: WantedSecrets, existing: Secrets, now_s: float) -> Secrets:
     """Return the desired contents of all Secrets, with certificates issued or renewed as needed. Raises ClientError."""
     _require_same_names(spec, existing.get(addresses.NAME, {}))
+    _require_distinct_clients(spec)
     site_secret = existing.get(sites.secret_name(spec.site.mirror_name)) if spec.site.mirror_name else None
     if CA not in existing and (spec.site.mirror_name or addresses.NAME in existing):
         if spec.site.mirrors:
@@ -152,6 +153,15 @@ def _require_same_names(spec: WantedSecrets, files: Mapping[str, str]) -> None:
                 f"the first node of this site is {principal.name}, and cannot be renamed to {wanted}; set site.mirrorName to "
                 f'"{mirror_name}". That value stays the same after a switchover or a promotion'
             )
+
+
+def _require_distinct_clients(spec: WantedSecrets) -> None:
+    """Raise ClientError if a client would get the grants of a site's administrator or driver, because it has that name."""
+    all_sites = (spec, *spec.mirrors.values())
+    reserved = {site.identities[secret] for site in all_sites for secret in (ADMIN, DRIVER)}
+    for site in all_sites:
+        for client in reserved.intersection(site.clients):
+            raise ClientError(f"{client} is the name of a site's administrator or driver; rename the client {client}")
 
 
 def _require_hosts(spec: WantedSecrets, files: Mapping[str, str], advice: str) -> None:

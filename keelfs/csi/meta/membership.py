@@ -6,6 +6,7 @@
 - If the Kubernetes cluster is lost, so is the record, but the backups survive. So the first pod creates a cluster only if the
   object stores are reachable and hold no backups. It restores the backups if the chart's values ask for that (backups.py).
 - If another site owns the data, the first pod neither creates nor restores a cluster, but becomes a mirror (sites.py).
+  If another site only mirrors the data, the pod creates no cluster either: that mirror may have the last copy.
 """
 
 from __future__ import annotations
@@ -109,26 +110,26 @@ def _update_addresses(data: Path, node: NodeSettings) -> None:
 
 def _bootstrap(data: Path, node: NodeSettings, admin: ClientTlsFiles | None, first: FirstPodOptions, unfinished: Path) -> str:
     """Create a mirror, restore the cluster or create one, unless this pod must wait."""
-    owner, findings = sites.find_owner(first.other_sites, admin)
-    if owner:
+    others = sites.ask(first.other_sites, admin)
+    if others.owner:
         adopt = sites.is_rebuild(first.site, first.record)
         _require_empty(data)
         _set_marker(unfinished, present=True)
-        summary = sites.become_mirror(owner, admin, data, node, first.values.stores[-1], adopt=adopt)
+        summary = sites.become_mirror(others.owner, admin, data, node, first.values.stores[-1], adopt=adopt)
         _set_marker(unfinished, present=False)
         return summary
     try:
-        return _restore_or_create(data, node, first, unfinished)
+        return _restore_or_create(data, node, first, unfinished, has_mirror=others.has_cluster)
     except backups.RestoreFailed:
         raise
     except ClientError as error:
-        if not findings:
+        if not others.findings:
             raise
-        lines = [str(error), f"No other site owns the data. You can promote a mirror there; see {sites.GUIDE}", *findings]
-        raise ClientError("\n".join(lines), exit_code=error.exit_code) from error
+        advice = f"No other site is known to own the data. You can promote a mirror there; see {sites.GUIDE}"
+        raise ClientError("\n".join([str(error), advice, *others.findings]), exit_code=error.exit_code) from error
 
 
-def _restore_or_create(data: Path, node: NodeSettings, first: FirstPodOptions, unfinished: Path) -> str:
+def _restore_or_create(data: Path, node: NodeSettings, first: FirstPodOptions, unfinished: Path, *, has_mirror: bool) -> str:
     if (first.site.mirror_name or first.site.rebuild) and not (first.record or first.values.ticket):
         raise ClientError("the chart's values make this site a mirror, so it needs a site that owns the data")
     if (archive := backups.select_archive(first.values, first.key_file)) is not None:
@@ -143,6 +144,8 @@ def _restore_or_create(data: Path, node: NodeSettings, first: FirstPodOptions, u
             f"no other pod is ready, and {first.values.stores[0]} has no backups; check the chart's values store.url and "
             f"backup.store. This pod starts no new cluster, because {reason}"
         )
+    if has_mirror:
+        raise ClientError("this pod starts no new cluster, because another site has the data of an earlier one")
     node_directory.found_new_cluster(data, node)
     return f"{node.name} is the first node of a new cluster"
 

@@ -79,23 +79,31 @@ def role_text(status: changelog_pb2.MirrorStatusReply) -> str:
     return f"was replaced by {status.replaced_by}" if status.replaced_by else ""
 
 
-def find_owner(sites: Sequence[Sequence[str]], admin: ClientTlsFiles | None) -> tuple[list[str], list[str]]:
-    """Ask the other sites, each given by its hosts, which of them owns the data.
+@dataclass(slots=True)
+class OtherSites:
+    """What the other sites have answered."""
 
-    Returns the owner's admin addresses, which are empty if none was found, and a line about each site that is not the owner.
-    """
-    findings = []
+    owner: Sequence[str] = ()  # the owner's admin addresses, if it was found
+    findings: list[str] = field(default_factory=list)  # a line about each site that is not the owner
+    has_cluster: bool = False  # a site has answered, so the data exists
+
+
+def ask(sites: Sequence[Sequence[str]], admin: ClientTlsFiles | None) -> OtherSites:
+    """Ask the other sites, each given by its hosts, which of them owns the data."""
+    others = OtherSites()
     for hosts in sites:
         admins = [addresses.with_port(host, addresses.ADMIN_PORT) for host in hosts]
         try:
             with closing(AdminClient(admins, _ASK_S, tls=admin)) as site:
                 role = role_text(site.mirror_status())
+            others.has_cluster = True
         except ClientError as error:
             role = f"cannot be asked: {error}"
         if not role:
-            return admins, findings
-        findings.append(f"  the site at {hosts[0]} {role}")
-    return [], findings
+            others.owner = admins
+            break
+        others.findings.append(f"  the site at {hosts[0]} {role}")
+    return others
 
 
 def is_rebuild(values: SiteValues, record: str) -> bool:

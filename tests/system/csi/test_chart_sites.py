@@ -142,3 +142,15 @@ def test_a_new_mirror_never_starts_a_cluster_of_its_own_or_takes_a_used_store(tw
     assert "the source's data is in" in west.refusal()
     east.stop()
     assert "needs a site that owns the data" in west.refusal()
+
+
+@pytest.mark.full
+def test_a_first_site_that_has_lost_everything_starts_no_empty_cluster_beside_its_mirror(two: Sites) -> None:
+    east, west = two
+    west.start()
+    await_copy(west)
+    east.lose_disks()
+    del east.api.objects["configmaps", "keelfs", "keelfs-cluster"]
+    shutil.rmtree(east.home / "objects")
+    (east.home / "objects").mkdir()
+    assert "promote a mirror" in east.refusal()
