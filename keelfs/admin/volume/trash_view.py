@@ -10,6 +10,7 @@ afterwards to free their owners' quotas.
 
 from __future__ import annotations
 
+import errno
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import ClientError
@@ -162,16 +163,29 @@ class TrashView:
                 matches.append(item)
         return matches
 
-    def newest(self, items: Iterable[Removed]) -> list[Removed]:
-        """Keep only the newest of the items that had the same name in the same directory."""
-        return list({(item.parent, item.name): item for item in items}.values())
+    def newest(self, items: Sequence[Removed]) -> list[Removed]:
+        """Keep only the newest of the items that had the same name in the same directory. Drop the others' contents too."""
+        newest = {(item.parent, item.name): item for item in items}
+        older = {item.ino for item in items if item.is_dir and newest[item.parent, item.name] is not item}
+        return [item for item in newest.values() if not self._is_inside(item, older)]
+
+    def _is_inside(self, item: Removed, directories: set[int]) -> bool:
+        """Whether the item was anywhere below one of these entries."""
+        seen = set()
+        while directories and (ancestor := self.above(item)) is not None and ancestor.ino not in seen:
+            if ancestor.ino in directories:
+                return True
+            seen.add((item := ancestor).ino)
+        return False
 
     def restore(self, items: Sequence[Removed], to: int = 0) -> list[MoveOutcome]:
         """Restore files and directories, together with their removed ancestors, and return each move's outcome or error.
 
-        A nonzero `to` is the inode of a directory to restore into, instead of the original location.
+        A nonzero `to` is the inode of a directory to restore into, instead of the original location. An item is left out if a
+        requested tree has a newer file with its name.
         """
         chosen = {item.ino: item for item in items}
+        requested = dict(chosen)
         if not to:
             for item in items:
                 while (ancestor := self.above(item)) is not None and ancestor.ino not in chosen:
@@ -182,13 +196,16 @@ class TrashView:
             moves.append(
                 (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
             )
-        outcomes = []
+        outcomes, replaced = [], set()
         for start in range(0, len(moves), MOVES_PER_REQUEST):
             part = moves[start : start + MOVES_PER_REQUEST]
             answers = self.source.move([move for _, move in part])
             for (item, _), answer in zip(part, answers, strict=True):
-                outcomes.append(MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail))
-        return outcomes
+                if answer.errno == errno.EEXIST and self._chosen_above(item, requested) is not None:
+                    replaced.add(item.ino)
+                else:
+                    outcomes.append((item, MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail)))
+        return [outcome for item, outcome in outcomes if not self._is_inside(item, replaced)]
 
     def _chosen_above(self, item: Removed, chosen: dict[int, Removed]) -> Removed | None:
         ancestor = self.above(item)

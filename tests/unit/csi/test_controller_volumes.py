@@ -411,3 +411,43 @@ async def test_a_deleted_claim_comes_back_whole_if_only_some_owners_have_quotas(
     assert reads.getattr(scene.site.server.resources.store, file).flags & TRASHED, "it is an entry of its own"
     await run_as_admin(scene, "restore", "k8s/pvc-a")
     assert await scene.stat("k8s/pvc-a/of-root/file") is not None
+
+
+async def remove(scene: Scene, path: str) -> None:
+    """Move a file or an empty directory to the trash."""
+    async with scene.site.admin.admin_stub() as stub:
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=path.encode()))
+
+
+@pytest.mark.full
+async def test_a_claim_comes_back_without_complaints_about_files_that_it_had_replaced(scene: Scene) -> None:
+    volume = await scene.create("pvc-a")
+    await scene.mkdir("k8s/pvc-a/run")
+    await scene.mkdir("k8s/pvc-a/run/tmp")
+    for path in ("k8s/pvc-a/run/latest", "k8s/pvc-a/run/tmp/part"):
+        await scene.fill(path, 1)
+        await remove(scene, path)
+    await remove(scene, "k8s/pvc-a/run/tmp")
+    await scene.mkdir("k8s/pvc-a/run/tmp")
+    await scene.fill("k8s/pvc-a/run/latest", 2)
+    before = await scene.paths("k8s/pvc-a")
+    await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    assert json.loads(await run_as_admin(scene, "restore", "k8s/pvc-a", "--json")) == {"restored": 1, "failed": []}
+    assert await scene.paths("k8s/pvc-a") == before
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("to", ["", "elsewhere"])
+async def test_a_claim_comes_back_without_the_files_of_an_earlier_namesake(scene: Scene, to: str) -> None:
+    await scene.mkdir("elsewhere")
+    for name in ("old", "new"):
+        volume = await scene.create("pvc-a")
+        await scene.mkdir("k8s/pvc-a/run")
+        await scene.fill(f"k8s/pvc-a/run/{name}", 1)
+        await remove(scene, f"k8s/pvc-a/run/{name}")
+        await scene.call("DeleteVolume", volume_id=volume.volume_id)
+    await run_as_admin(scene, "restore", "k8s/pvc-a", *["--to", f"keel://{scene.site.admin.listen}/vol/{to}"] * bool(to))
+    top = to or "k8s"
+    assert {path for path in await scene.paths(top) if ".csi" not in path} == {
+        f"{top}/pvc-a{rest}" for rest in ("", "/run", "/run/new")
+    }
