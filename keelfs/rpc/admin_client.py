@@ -31,14 +31,7 @@ from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.user_namespace import own_groups, own_user
-from keelfs.client.session.tls import (
-    TLS_ADVICE,
-    ClientTlsFiles,
-    ConnectionSecurity,
-    admin_port_failure,
-    plain_text_refusal,
-    port_advice,
-)
+from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure, port_advice
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.access_calls import AccessCalls
@@ -820,8 +813,8 @@ class AdminClient(FileCalls, AccessCalls):
             # mislead.
             message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
-        if not self._access.allows(address):
-            raise _NotHere(ClientError(f"{node}: {plain_text_refusal(address)}", exit_code=ExitCode.DENIED), None)
+        if (reason := self._access.refusal(address)) is not None:
+            raise _NotHere(ClientError(f"{node}: {reason}", exit_code=ExitCode.DENIED), None)
         try:
             socket.create_connection((address.host, address.port), _CONNECT_S).close()
         except OSError as error:

@@ -187,7 +187,7 @@ class Dialer:
                 address = parse_address(text)
             except ClientError:
                 continue
-            if self.access.allows(address):
+            if self.access.refusal(address) is None:
                 addresses.append(address)
         return addresses
 

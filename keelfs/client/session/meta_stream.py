@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.redial import LEARNED_MAX
-from keelfs.client.session.tls import NO_TLS, TLS_ADVICE, ConnectionSecurity, is_plain_answer, plain_text_refusal
+from keelfs.client.session.tls import NO_TLS, TLS_ADVICE, ConnectionSecurity
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
 from keelfs.protos import meta_pb2 as pb
@@ -119,8 +119,8 @@ async def open_stream(
     Return the stream, the node's answer, and the `lease_time` at which the attach was sent. `last` is an earlier stream to this
     node, whose connection is reused if the node has kept it open.
     """
-    if not access.allows(address):
-        raise StreamEnded(StreamEnd.DENIED, await asyncio.to_thread(plain_text_refusal, address))
+    if (reason := access.refusal(address)) is not None:
+        raise StreamEnded(StreamEnd.DENIED, reason)
     tls = access.tls.current() if access.tls is not None else None
     for _ in range(_TRIES_IF_CUT):
         if (opened := await _open(address, attach, timeout_s, tls, last)) is not None:
@@ -232,7 +232,7 @@ def _tls_failure(error: ssl.SSLError) -> StreamEnded:
     reason = (error.reason or str(error)).lower().replace("_", " ")
     if "alert" in reason:
         return StreamEnded(StreamEnd.DENIED, f"it does not accept this client's certificate (--tls-cert): {reason}")
-    if is_plain_answer(error):
+    if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):  # OpenSSL gives the second since 3.2
         return StreamEnded(StreamEnd.LOST, f"it {NO_TLS}")
     return StreamEnded(StreamEnd.LOST, f"the TLS connection has failed: {reason}")
 

@@ -65,7 +65,7 @@ class Standby:
             connection.stream.abort()
 
     async def _open(self, address: Address, request: pb.Standby, timeout_s: float) -> _Connection | None:
-        if self._access.allows(address):
+        if self._access.refusal(address) is None:
             with contextlib.suppress(TimeoutError, Disconnected):
                 async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
                     tls = self._tls()

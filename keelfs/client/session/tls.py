@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import datetime
 import errno
-import socket
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,7 +36,6 @@ TLS_ADVICE: Final = (
 )
 #: What a client with TLS says of a port that has answered in plain text. A cluster with TLS has such ports too, for metrics.
 NO_TLS: Final = "does not use TLS; check the address and the port. Omit --tls-ca only if the cluster was set up without TLS"
-_PROBE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,30 +141,15 @@ class ConnectionSecurity:
         if self.token is not None and self.tls is None:
             raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=ExitCode.USAGE)
 
-    def allows(self, address: Address) -> bool:
-        """Whether the client may connect to this address. If not, `plain_text_refusal` says why."""
-        return self.tls is not None or self.insecure or address.is_loopback
-
-
-def plain_text_refusal(address: Address) -> str:
-    """Say why a client without TLS must not connect to an address. Blocks while it tries a handshake there.
-
-    The text suggests --insecure only if the server has answered in plain text.
-    """
-    reason = "without TLS, only loopback addresses are allowed, because others on the network could read and change everything"
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts nobody, so the handshake always fails
-    try:
-        with socket.create_connection((address.host, address.port), _PROBE_S) as connection:
-            context.wrap_socket(connection, server_hostname="keelfs").close()
-    except (OSError, UnicodeError) as error:
-        if is_plain_answer(error):
-            return f"{reason}. This server has no TLS; set that up, or give --insecure if you trust the network"
-    return f"{reason}; give --tls-ca, --tls-cert and --tls-key"
-
-
-def is_plain_answer(error: Exception) -> bool:
-    """Whether a handshake has failed because the answer was not TLS. Since 3.2, OpenSSL gives the second reason for that."""
-    return isinstance(error, ssl.SSLError) and error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+    def refusal(self, address: Address) -> str | None:
+        """Return why the client must not connect to this address, or None if it may."""
+        if self.tls is not None or self.insecure or address.is_loopback:
+            return None
+        # Never suggest --insecure. The client cannot know that the cluster has no TLS, because anybody can answer in plain text.
+        return (
+            "without TLS, only loopback addresses are allowed, because others on the network could read and change everything; "
+            "give --tls-ca, --tls-cert and --tls-key. If the cluster has no certificates, see docs/operations/security.md"
+        )
 
 
 def _context(files: ClientTlsFiles) -> ssl.SSLContext:

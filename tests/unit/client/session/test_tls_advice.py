@@ -1,10 +1,9 @@
-"""A client suggests turning TLS off only if the server has none."""
+"""Nothing that arrives over the network makes a client suggest turning TLS off."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from pathlib import Path
 
 import pytest
 
@@ -13,33 +12,24 @@ from keelfs.client.session import meta_stream
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.rpc.admin_client import AdminClient
-from tests.kit.servers.granted import secured
-from tests.kit.servers.stream_peer import Harness, serving
 
 
-async def refusals(server: Harness, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return the errors of a client without TLS on another machine, at the client port and at the admin port."""
-    with monkeypatch.context() as patch:
-        patch.setattr(Address, "is_loopback", False)
-        with pytest.raises(ClientError, match="only loopback") as session:
-            await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/vol"), "test")
-        with pytest.raises(ClientError, match="only loopback") as call:
-            await asyncio.to_thread(AdminClient(server.admin).status)
-    return [str(session.value), str(call.value)]
+async def test_an_answer_in_plain_text_does_not_make_a_client_suggest_insecure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A load balancer, a port for metrics or an attacker can send it for a cluster that has TLS."""
 
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(4096)
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        writer.close()
 
-async def test_insecure_is_not_suggested_for_a_server_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with secured(tmp_path) as site:
-        for text in await refusals(site.admin, monkeypatch):
-            assert "give --tls-ca" in text
-            assert "insecure" not in text
-
-
-async def test_insecure_is_suggested_for_a_server_without_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.client.session.tls._PROBE_S", 30)
-    async with serving(tmp_path) as server:
-        for text in await refusals(server, monkeypatch):
-            assert "give --insecure" in text
+    async with await asyncio.start_server(answer, "127.0.0.1") as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        monkeypatch.setattr(Address, "is_loopback", False)
+        with pytest.raises(ClientError, match="give --tls-ca") as session:
+            await MetaClient.connect(VolumeUrl.parse(f"keel://{address}/vol"), "test")
+        with pytest.raises(ClientError, match="give --tls-ca") as call:
+            await asyncio.to_thread(AdminClient(address).status)
+    assert "insecure" not in f"{session.value} {call.value}"
 
 
 def test_a_handshake_that_is_cut_off_is_not_taken_for_a_server_without_tls() -> None:
