@@ -28,7 +28,7 @@ from typing import Final
 
 import uvloop
 
-from keelfs.base import descriptor_limit
+from keelfs.base import descriptor_limit, pods
 from keelfs.base.buffers import use_one_arena
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
@@ -100,7 +100,7 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
         case EntryFailed():
             return ServerError(str(error), ServerExitCode.CORRUPT)
         case Diverged():
-            advice = "remove it from the cluster, and add it again with an empty directory"
+            advice = pods.replace_node("it")
             return ServerError(f"this node must not continue: {error}; {advice}", ServerExitCode.CORRUPT)
         case StoreBusy():
             advice = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"

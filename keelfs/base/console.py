@@ -20,7 +20,6 @@ import traceback
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from keelfs.base import pods
 from keelfs.base.printable import plain
 from keelfs.base.proto_fields import is_repeated
 
@@ -32,7 +31,7 @@ def fail(message: str) -> None:
 
         # Render first and write directly, because rich would repeat a failed write with each later message.
         with err.capture() as text:
-            err.print(plain(f"keelfs: {pods.fitted(message)}", keep="\n"), style="red", markup=False)
+            err.print(plain(f"keelfs: {message}", keep="\n"), style="red", markup=False)
         err.file.write(text.get())
         err.file.flush()
 
@@ -56,7 +55,7 @@ def say(message: str) -> None:
     """Print a status message to stderr, ignoring write errors."""
     if sys.stderr is not None:  # None if the process was started with stderr closed
         with contextlib.suppress(OSError):
-            sys.stderr.write(plain(pods.fitted(message), keep="\n") + "\n")
+            sys.stderr.write(plain(message, keep="\n") + "\n")
             sys.stderr.flush()
 
 

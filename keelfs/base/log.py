@@ -14,7 +14,6 @@ import sys
 from functools import partialmethod
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
@@ -89,8 +88,6 @@ def configure_logs(level: str, form: str, **fields: object) -> None:
     shared: list[Processor] = [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True)]
     if fields:
         shared.append(lambda logger, method, event: {**fields, **event})
-    if pods.in_server_pod():
-        shared.append(_for_pods)
     renderers = [structlog.processors.JSONRenderer()] if form == "json" else [_printable, console_renderer]
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, *renderers],
@@ -128,10 +125,6 @@ class _Lossy:
     def flush(self) -> None:
         with contextlib.suppress(OSError):
             self._stream.flush()
-
-
-def _for_pods(logger: object, method: str, event: EventDict) -> EventDict:
-    return {key: pods.for_pods(value) if isinstance(value, str) else value for key, value in event.items()}
 
 
 def _printable(logger: object, method: str, event: EventDict) -> EventDict:

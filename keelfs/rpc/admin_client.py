@@ -842,14 +842,11 @@ class AdminClient(FileCalls, AccessCalls):
 
     def _no_server_error(self, node: str) -> ClientError:
         advice = (
-            "If it has stopped, start it again with 'systemctl start keelfs-meta@NAME', "
-            "or by hand with 'keelfs server --data DIR', where DIR is its existing data directory. "
+            f"{pods.CHECK_POD if pods.in_pod() else pods.START_SERVER} "
             "Otherwise name the right address with --admin. You also need that if the nodes of another user's mount have moved."
             if self.group == 1
             else f"Start that node. If it is running, its log says why Raft group {self.group} is not."
         )
-        if pods.in_pod():
-            advice = pods.for_pods(advice)
         return ClientError(f"no server answers on the admin address {node}. {advice}", exit_code=ExitCode.UNAVAILABLE)
 
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
+from keelfs.base import pods
 from keelfs.base.errors import failing_as
 from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
@@ -284,7 +285,8 @@ def _check_files(files: TlsFiles, clock: Callable[[], float]) -> None:
 def _check_validity(path: str, certificate: Certificate, now: datetime.datetime) -> None:
     if now > certificate.not_valid_after_utc:
         when = f"{certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
-        raise CertificateError(f"{path}: the certificate expired on {when}; make a new one with: keelfs cluster certs renew")
+        advice = pods.renew_certificate("make a new one with: keelfs cluster certs renew")
+        raise CertificateError(f"{path}: the certificate expired on {when}; {advice}")
     if now < certificate.not_valid_before_utc:
         raise CertificateError(
             f"{path}: not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; is the clock right?"

@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Final
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
@@ -99,7 +100,7 @@ class BackupAdmin(AdminPortService):
                 errno.EIO,
                 "store-failed",
                 f"the leader cannot write backups to {new.store}: {str(error) or 'it does not answer'}. Every server needs the "
-                "store and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)",
+                f"store and its credentials ({pods.store_keys()})",
             ) from error
 
     @answering

@@ -15,7 +15,6 @@ from typing import Any, Final, NoReturn
 
 import grpc
 
-from keelfs.base import pods
 from keelfs.core import reads
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import FIRST
@@ -262,7 +261,7 @@ async def abort(error: Exception, service: AdminPortService, context: grpc.aio.S
     trailers = [("keelfs-errno", str(refusal.errno)), ("keelfs-reason", str(refusal.reason)), *refusal.trailers]
     if refusal.reason == "not-leader":
         trailers.append(("keelfs-leader", leader))
-    await context.abort(code_of(refusal), wire.printable(pods.fitted(str(refusal))), tuple(trailers))
+    await context.abort(code_of(refusal), wire.printable(str(refusal)), tuple(trailers))
 
 
 def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:

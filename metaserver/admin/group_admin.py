@@ -7,6 +7,7 @@ import asyncio
 import errno
 from typing import Final
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core.cluster import catalog
@@ -76,11 +77,12 @@ class GroupAdmin(ClusterAdmin):
             for member in members.values()
             for address in (member.client, member.admin, member.peer)
         ]
+        add = pods.choose("`keelfs cluster add`", "the chart's meta.replicas")
         refusals = {
             f"a cluster has at most {GROUPS_MAX} Raft groups": number > GROUPS_MAX,
             f"there is no Raft group {number}; `keelfs cluster group list` shows them": number > max(len(groups), FIRST) + 1,
-            "the first Raft group is on all nodes; change them with `keelfs cluster add`": number == FIRST and nodes,
-            f"--nodes names an unknown node. The cluster has {', '.join(members)}; add others with `keelfs cluster add`": (
+            f"the first Raft group is on all nodes; change them with {add}": number == FIRST and nodes,
+            f"--nodes names an unknown node. The cluster has {', '.join(members)}; add others with {add}": (
                 set(nodes) - set(members)
             ),
             f"the ports of Raft group {number} would be above {_PORT_MAX}": any(

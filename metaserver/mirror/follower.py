@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError
 
-from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import history, mirror, succession
 from keelfs.core.entry import Fence, Item, MirrorRecord, Result
@@ -33,7 +32,7 @@ from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
-from keelfs.metaserver.mirror.site_loss import LOST_ADVICE, REBUILD_ADVICE
+from keelfs.metaserver.mirror.site_loss import lost_advice, rebuild_advice
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -133,9 +132,9 @@ class Follower:
                 self.has_other_history |= error.reason == "other-history"
                 needs_copy = error.code in _NEEDS_COPY_CODES
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
-                advice = f"; {REBUILD_ADVICE}" if needs_copy else f"; {_MOVED}" if is_silent else ""
+                advice = f"; {rebuild_advice()}" if needs_copy else f"; {_MOVED}" if is_silent else ""
                 if error.reason == "other-history":
-                    advice = f"; {LOST_ADVICE}"
+                    advice = f"; {lost_advice()}"
                 self._report_error(f"{address}: {error}{advice}", needs_copy=needs_copy)
                 wait_s = _NEEDS_COPY_RETRY_S if needs_copy else _RETRY_S
             except _Halted as error:
@@ -182,7 +181,6 @@ class Follower:
             self._report_error(f"this mirror cannot take over from its source: {error}", needs_copy=needs_copy)
 
     def _report_error(self, reason: str, *, needs_copy: bool = False) -> None:
-        reason = pods.fitted(reason)
         if reason != self.source_report.trouble:
             _log.warning("the mirror does not follow its source", reason=reason)
         self.source_report = self.source_report._replace(trouble=reason, needs_copy=needs_copy)

@@ -19,7 +19,7 @@ from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, T
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
-from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE
+from keelfs.metaserver.mirror.site_loss import rebuild_advice
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -60,7 +60,7 @@ async def switch_source(resources: ServerResources, proposing: asyncio.Lock, sou
             )
         if position.index > owner.index:
             text = f"this mirror has records up to source index {position.index}, but the new owner started from {owner.index}"
-            raise FsError(errno.ESTALE, f"{text}: {REBUILD_ADVICE}")
+            raise FsError(errno.ESTALE, f"{text}: {rebuild_advice()}")
         async with connected(other.leader, resources.config.tls) as channel:
             stub = changelog_pb2_grpc.ChangelogStub(channel)
             has_all = position.index == owner.index or succession.pause(resources.store) is not None
@@ -73,7 +73,7 @@ async def switch_source(resources: ServerResources, proposing: asyncio.Lock, sou
                     await _propose(resources, missing)
                     continue
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:
-                    raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {REBUILD_ADVICE}")
+                    raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {rebuild_advice()}")
                 entry = log_format.decode_entry(record.index, record.payload)
                 await _propose(resources, [TurnMirror(owner.cluster, owner.admins, record.digest, record.payload, entry)])
                 _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.admins, index=record.index)
@@ -86,7 +86,7 @@ def _lacks(position: mirror.Mirror, record: MirrorRecord) -> bool:
     return record.entry.index > position.index and record.entry.now_ns >= position.now_ns
 
 
-async def _propose(resources: ServerResources, ops: list[Any], advice: str = REBUILD_ADVICE) -> None:
+async def _propose(resources: ServerResources, ops: list[Any], advice: str = "") -> None:
     """Log and apply operations. Raises FsError, ReplicationError."""
     if not ops:
         return
@@ -94,7 +94,7 @@ async def _propose(resources: ServerResources, ops: list[Any], advice: str = REB
     payload = log_format.encode_payload(0, [(item, None, None) for item in items])
     for result in await resources.replicator.propose(payload, Proposal(0, items)):
         if result.errno:
-            raise FsError(result.errno, f"{result.detail}: {advice}")
+            raise FsError(result.errno, f"{result.detail}: {advice or rebuild_advice()}")
 
 
 async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base import pods
 from keelfs.core.cluster import positions
 
 if TYPE_CHECKING:
@@ -17,18 +18,27 @@ if TYPE_CHECKING:
 
 # These texts are part of the protocol: the other site and the command line compare them, so do not reword them.
 LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
-#: Advice when the source no longer has the next records.
-REBUILD_ADVICE: Final = "rebuild this mirror with: keelfs mirror create --replace"
-#: Advice when the source lacks changes that the mirror has.
-LOST_ADVICE: Final = (
-    "this mirror may hold the only copy of the changes that its source has lost. To keep them, and lose the source's newer "
-    "ones, stop the source and run `keelfs mirror promote --force`. To lose them, run `keelfs mirror create --replace`"
-)
 #: Reported in place of an error message until the copying process first reports, for up to a minute.
 STARTING: Final = "the copying process has not reported yet"
 
 #: A mirror hears from its source, and reports to it, every second.
 SILENT_MAX_MS: Final = 60_000
+
+
+def rebuild_advice(in_pods: bool | None = None) -> str:
+    """Return the advice for a mirror whose source no longer has the next records. Commands compare this text too."""
+    return pods.choose(
+        "rebuild this mirror with: keelfs mirror create --replace", f"to rebuild it, follow {pods.REBUILD_SITE}", in_pods
+    )
+
+
+def lost_advice(in_pods: bool | None = None) -> str:
+    """Return the advice for a mirror that has changes which its source lacks. Commands compare this text too."""
+    rebuild = pods.choose("run `keelfs mirror create --replace`", f"follow {pods.REBUILD_SITE}", in_pods)
+    return (
+        "this mirror may hold the only copy of the changes that its source has lost. To keep them, and lose the source's newer "
+        f"ones, stop the source and run `keelfs mirror promote --force`. To lose them, {rebuild}"
+    )
 
 
 class MirrorCoverage(NamedTuple):

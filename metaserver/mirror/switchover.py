@@ -17,6 +17,7 @@ import json
 from contextlib import aclosing
 from typing import Final
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.core import quarantine, reads
 from keelfs.core.cluster import mirror, positions, succession
@@ -117,7 +118,8 @@ async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: 
             return
         source = await _status_at(resources, position.source)
         if not source.handing_over or (source.epoch + 1, source.replaced_by_cluster) != (fence.epoch, fence.cluster):
-            raise FsError(errno.ESTALE, "the source has taken its data back; run `keelfs mirror create --replace`")
+            advice = pods.choose("run `keelfs mirror create --replace`", f"follow {pods.REBUILD_SITE}")
+            raise FsError(errno.ESTALE, f"the source has taken its data back; {advice}")
         if position.store is None or position.store.only:
             raise FsError(errno.EINVAL, "this mirror no longer copies all data; run `keelfs mirror store` without --only")
         # Never mark this mirror's store as complete: mounts may still commit data that they uploaded only to the source's

@@ -11,12 +11,13 @@ from typing import Final
 
 import lmdb
 
+from keelfs.base import pods
 from keelfs.metaserver.store.errors import StoreCorrupt, StoreDenied, StoreError, StoreFull, StoreMissing, StoreVersion
 from keelfs.metaserver.store.pairs import KEY_MAX
 
 #: The size of the test allocation in `_has_space`. It exceeds what LMDB writes with one call.
 _PROBE_BYTES: Final = 4 << 20
-_MORE_ADDRESSES: Final = "raise `ulimit -v` or systemd's LimitAS"
+_MORE_ADDRESSES: Final = pods.choose("raise `ulimit -v` or systemd's LimitAS", "raise the container runtime's `ulimit -v`")
 
 _FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _DENIED_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})

@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import LinkCounts, PeerProgress, ReplicatorStatus, StateMachine
@@ -473,15 +474,16 @@ def require_base_if_used(disk: Disk, directory: str) -> None:
     names = disk.list(directory)
     if BOOK_NAME in names and BASE_NAME not in names:  # every start creates the peer book
         raise LogCorrupt(
-            f"{os.path.join(directory, BASE_NAME)} with the members of the cluster is missing; remove this node from the "
-            "cluster, and add it again with an empty directory. If there is no other node, use `keelfs backup restore`"
+            f"{os.path.join(directory, BASE_NAME)} with the members of the cluster is missing; {pods.replace_node()}. "
+            "If there is no other node, use `keelfs backup restore`"
         )
 
 
 def _missing_identity_message(disk: Disk, directory: str) -> str:
     if BASE_NAME in disk.list(directory):
         return (
-            f"{directory}: identity.json with the ID of this node is missing; restore it, or remove this node from the cluster "
-            "and add it again with an empty directory. If there is no other node, use `keelfs backup restore`"
+            f"{directory}: identity.json with the ID of this node is missing; restore it, or {pods.replace_node()}. "
+            "If there is no other node, use `keelfs backup restore`"
         )
-    return f"{directory}: no node was prepared here; use 'keelfs cluster init' or 'keelfs cluster add'"
+    advice = pods.choose("use 'keelfs cluster init' or 'keelfs cluster add'", "see the log of the pod's container `join`")
+    return f"{directory}: no node was prepared here; {advice}"

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 from crc32c import crc32c
 
+from keelfs.base import pods
 from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.atomic_file import load
@@ -128,7 +129,4 @@ def _decode(data: bytes, path: str) -> LogBase:
     raise LogCorrupt(f"{path}: the cluster's members cannot be read; {_ADVICE}")
 
 
-_ADVICE = (
-    "remove this node from the cluster, and add it again with an empty directory. If there is no other node, use "
-    "`keelfs backup restore`"
-)
+_ADVICE = f"{pods.replace_node()}. If there is no other node, use `keelfs backup restore`"

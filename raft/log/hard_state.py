@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from crc32c import crc32c
 
+from keelfs.base import pods
 from keelfs.raft.errors import LogCorrupt, Stopped
 from keelfs.raft.log.atomic_file import load
 from keelfs.raft.log.disk import Disk
@@ -28,8 +29,8 @@ _FIELDS = struct.Struct("<8sQB64s")  # magic with version, term, length of the v
 _CRC = struct.Struct("<I")
 _MAGIC = b"KEELVOT1"
 _ADVICE = (
-    "voting without knowing term and vote could elect two leaders; remove this node from the cluster, and add it again with an "
-    "empty directory. On a single server, delete only this file instead"
+    f"voting without knowing term and vote could elect two leaders; {pods.replace_node()}. "
+    "On a single server, delete only this file instead"
 )
 
 

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keelfs.base import pods
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.base import LogBase
 from keelfs.raft.log.hard_state import HardState
 
-_ADVICE = "Remove this node from the cluster, and add it again with an empty directory"
+_ADVICE = f"To repair the cluster, {pods.replace_node()}"
 _SINGLE_ADVICE = "Restore files that belong together; to go on with the state alone, move the wal directory away"
 
 

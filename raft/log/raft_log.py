@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
@@ -410,8 +411,7 @@ def _terms(wal: Wal, directory: str) -> TermIndex:
     for index, term in wal.terms_found:
         if term < terms.last:
             raise LogCorrupt(
-                f"{directory}: entry {index} has term {term} after term {terms.last}: the log is damaged. "
-                "Remove this node from the cluster, and add it again with an empty directory"
+                f"{directory}: entry {index} has term {term} after term {terms.last}: the log is damaged; {pods.replace_node()}"
             )
         terms.append(index, term)
     return terms

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
+from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import atomic_file
@@ -16,7 +17,7 @@ from keelfs.raft.log.disk import Disk
 
 FILE_NAME: Final = "diverged"
 _SIZE_MAX: Final = 4096
-_ADVICE: Final = "remove this node from the cluster, and add it again with an empty directory"
+_ADVICE: Final = pods.replace_node()
 
 log = get_logger(__name__)
 

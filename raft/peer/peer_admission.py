@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.base import pods
 from keelfs.raft.membership import Membership
 from keelfs.raft.peer.peer_book import KnownDisk, PeerBook
 from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, PeerRefusal
@@ -29,7 +30,7 @@ class Reason:
     OLD_DISK: Final = "old-disk"  # the peer runs on an old copy of the member's disk
 
 
-_REJOIN_ADVICE: Final = "remove the node from the cluster and add it again with an empty directory"
+_REJOIN_ADVICE: Final = pods.replace_node("the node")
 
 
 @dataclass(frozen=True, slots=True)

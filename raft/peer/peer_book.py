@@ -27,6 +27,7 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
+from keelfs.base import pods
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
 from keelfs.base.names import NAME
@@ -159,8 +160,7 @@ def _decode(data: bytes, path: str) -> tuple[int, dict[str, KnownDisk]]:
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogCorrupt(
             f"{path}: cannot be read ({error}). It counts this node's starts, and without it the others would take the disk "
-            "for an old copy. Restore the file, or remove this node from the cluster and add it again. On a single server, "
-            "delete only this file instead"
+            f"for an old copy. Restore the file, or {pods.replace_node()}. On a single server, delete only this file instead"
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""Every remedy in the product that cannot work in a server's pod has a replacement in keelfs/base/pods.py."""
+"""Every remedy in the product that cannot work in a server's pod has a counterpart for pods."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ ONLY_ON_MACHINES = re.compile(r"systemctl|systemd|keelfs cluster add|mirror demo
 #: These modules have such texts, but not for servers in pods.
 EXEMPT = {
     "keelfs/admin/node/node_directory.py",  # only for directories in /var/lib/keelfs
-    "keelfs/base/pods.py",
+    "keelfs/cli/commands/backup.py",  # restores into a directory of a machine
+    "keelfs/cli/commands/cluster/nodes.py",  # needs a stopped server
     "keelfs/cli/command_table.py",
     "keelfs/cli/examples.py",
     "metaserver/admin/cluster_admin.py",  # describes a field of a request
     "metaserver/replica/replication.py",  # for options that the chart never gives
 }
-#: The verdict has its own text for pods.
-START_ADVICE = "`systemctl start keelfs-meta@0` (by hand: `keelfs server --data DIR`)"
 
 
 def texts(node: ast.AST) -> Iterator[str]:
-    """Yield the strings below a node, without docstrings. The placeholders of f-strings become "0"."""
-    if isinstance(node, ast.JoinedStr):
+    """Yield the strings below a node, without docstrings and advice for machines only. Placeholders become "0"."""
+    if isinstance(node, ast.Call) and ast.unparse(node.func) in ("choose", "pods.choose"):
+        yield from texts(node.args[1])
+    elif isinstance(node, ast.JoinedStr):
         yield "".join(str(part.value) if isinstance(part, ast.Constant) else "0" for part in node.values)
     elif isinstance(node, ast.Constant):
         yield str(node.value)
@@ -43,7 +44,7 @@ def test_no_remedy_for_machines_is_left_in_a_pod() -> None:
         for name, source in sources.items()
         if name not in EXEMPT and re.search("systemctl|systemd|cluster add|demote|--replace|add it", source)
         for text in texts(ast.parse(source))
-        if text != START_ADVICE and ONLY_ON_MACHINES.search(pods.for_pods(text))
+        if text != pods.START_SERVER and ONLY_ON_MACHINES.search(text)
     ]
     assert not left
 

@@ -6,8 +6,6 @@ import enum
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from keelfs.base import pods
-
 
 class Status(enum.StrEnum):
     PROBLEM = "problem"
@@ -42,8 +40,8 @@ def skipped(reason: str) -> Verdict:
 
 
 def warning(text: str, advice: str) -> Verdict:
-    return Verdict(Status.WARNING, text, pods.fitted(advice))
+    return Verdict(Status.WARNING, text, advice)
 
 
 def problem(text: str, advice: str, *, down: bool = False, silent: str | None = None) -> Verdict:
-    return Verdict(Status.PROBLEM, text, pods.fitted(advice), down, silent)
+    return Verdict(Status.PROBLEM, text, advice, down, silent)

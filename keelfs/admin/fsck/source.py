@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from keelfs.admin.node.image_download import download
 from keelfs.admin.node.node_directory import install_image, is_node, translating_errors
 from keelfs.admin.node.state_comparison import compare
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
@@ -165,8 +166,8 @@ class LiveCluster:
         if not comparison.equal:
             names = ", ".join(node.name for node in comparison.nodes if node.differs)
             raise ClientError(
-                f"nothing was repaired, because the state of {names} differs from that of the other nodes. Remove that node, "
-                "and add it again with an empty directory. Then repeat the command"
+                f"nothing was repaired, because the state of {names} differs from that of the other nodes; "
+                f"{pods.replace_node('that node')}. Then repeat the command"
             )
 
 

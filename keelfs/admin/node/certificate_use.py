@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.admin.node.problems import Problem, ProblemKind
+from keelfs.base import pods
 from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 if TYPE_CHECKING:
@@ -55,6 +56,10 @@ def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     return _node_problems([status for status in replies if not _is_urgent(status)]) + _session_problems(replies)
 
 
+def _advice(replies: Sequence[admin_pb2.StatusReply]) -> str:
+    return pods.renew_certificate(ADVICE, any(status.evidence.in_pod for status in replies))
+
+
 def _is_urgent(node: admin_pb2.StatusReply) -> bool:
     return is_near(node.certificate_expires_s, node.time_ns / 1e9, URGENT_BEFORE_S)
 
@@ -69,7 +74,10 @@ def _session_problems(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem
     owner = f"{first.identity} (session {first.session})"
     return (
         Problem(
-            ProblemKind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(owner, first.certificate_expires_s), ADVICE + more
+            ProblemKind.CERTIFICATE_EXPIRING,
+            first.identity,
+            _expiry_text(owner, first.certificate_expires_s),
+            _advice(replies) + more,
         ),
     )
 
@@ -79,7 +87,10 @@ def _node_problems(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, .
         {status.name or "single": status.certificate_expires_s for status in replies if status.certificate_expiring}.items()
     )
     return tuple(
-        [Problem(ProblemKind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in expiring]
+        [
+            Problem(ProblemKind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), _advice(replies))
+            for node, end_s in expiring
+        ]
     )
 
 

@@ -284,7 +284,9 @@ def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cl
     }
     view = replace(view, moved=tuple(moved), outsiders=outsiders)
     if view.in_pods:
-        view = replace(view, nodes=tuple(replace(node, why=pods.for_pods(node.why)) for node in nodes))
+        # A node that does not answer cannot say where it runs, so its error has the advice for machines.
+        fitted = (replace(node, why=node.why.replace(pods.START_SERVER, pods.CHECK_POD)) for node in nodes)
+        view = replace(view, nodes=tuple(fitted))
     if best_status is None:
         return view
     view = replace(view, stores_lost=tuple(best_status.stores_lost), mirrors=tuple(best_status.mirrors))

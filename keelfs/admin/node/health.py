@@ -86,8 +86,6 @@ def judge(view: ClusterView) -> HealthVerdict:
     """Judge the nodes, stores, backups and mirrors of all Raft groups in the view."""
     by_group = [(group.group, list(_group_findings(group))) for group in view.groups]
     findings = _merge_groups([*by_group, *_mirror_findings(view.groups)]) if view.others else by_group[0][1]
-    if view.in_pods:
-        findings = [replace(finding, advice=pods.for_pods(finding.advice)) for finding in findings]
     problems = [finding for finding in findings if finding.level is not Level.OK]
     problems.sort(key=lambda problem: (not is_outage(problem), -list(Level).index(problem.level)))
     return HealthVerdict(
@@ -136,15 +134,15 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
     if view.backups is not None:
         # The finding about an unfinished switchover covers its backups.
         if not (view.backups.status.intended_store and leader.evidence.mirror.unfinished):
-            yield from protection.problems(view.backups)
+            yield from protection.problems(view.backups, view.in_pods)
         yield from mirror_health.at_source(view.mirrors)
     for volume in leader.evidence.disputed_volumes:
         yield Problem(ProblemKind.STORE_DISPUTED, volume, disputed_text(volume), disputed_advice(volume))
     if leader.evidence.rival:
         text = f"another cluster may accept writes too, because the former source answers: {leader.evidence.rival}"
-        advice = "choose the cluster that stays, and use `keelfs mirror demote` at the others and at the former source"
+        advice = f"choose the cluster that stays, and {_demote_advice(view)} at the others and at the former source"
         yield Problem(ProblemKind.TWO_OWNERS, "", text, advice)
-    yield from mirror_health.at_mirror(leader.evidence.mirror)
+    yield from mirror_health.at_mirror(leader.evidence.mirror, view.in_pods)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
     # Skip unknown causes, which come from a later release.
     yield from [_mount_finding(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]
@@ -255,15 +253,18 @@ def _reconnect_advice(view: ClusterView) -> str:
     return f"run `keelfs cluster reconnect {nodes}`"
 
 
+def _demote_advice(view: ClusterView) -> str:
+    return pods.choose("run `keelfs mirror demote`", f"follow {pods.REBUILD_SITE}", view.in_pods)
+
+
 def _start_advice(view: ClusterView, names: str, instance: str = "NAME") -> str:
-    if view.in_pods:
-        return (
-            f"wait for Kubernetes to start {names} again, as it does after a drain. If that takes long, find the pod that is "
-            f"not ready with {pods.FIND_PODS}, and read its events and its log"
-        )
-    start = f"`systemctl start keelfs-meta@{instance}` (by hand: `keelfs server --data DIR`)"
-    check = "check the machine, its disk and the network"
-    return f"start {names} with {start}, or {check}. Replace a node whose disk is lost"
+    return pods.choose(
+        f"start {names} with `systemctl start keelfs-meta@{instance}` (by hand: `keelfs server --data DIR`), or check the "
+        "machine, its disk and the network. Replace a node whose disk is lost",
+        f"wait for Kubernetes to start {names} again, as it does after a drain. If that takes long, find the pod that is not "
+        f"ready with {pods.FIND_PODS}, and read its events and its log",
+        view.in_pods,
+    )
 
 
 # --- nodes ---
@@ -325,7 +326,7 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
         return
     yield from _disk_findings(name, evidence)
     if node.node_id and node.node_id != node.incarnation:
-        advice = "remove it, and add it again with an empty directory"
+        advice = pods.replace_node(name, view.in_pods)
         yield Problem(ProblemKind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
     if leader and not node.reachable and not refusal:
         advice = f"check the network between {name} and the leader"
@@ -337,7 +338,7 @@ def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
         if node.read_only_reason.startswith(REPLACED):
-            advice = "mount the new cluster instead. To turn this cluster into its mirror, use `keelfs mirror demote`"
+            advice = f"mount the new cluster instead. To turn this cluster into its mirror, {_demote_advice(view)}"
         yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
 
 

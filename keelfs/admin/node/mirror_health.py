@@ -10,9 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
-from keelfs.base import pods
 from keelfs.base.wording import age_text, counted, size_text
-from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, LOST_ADVICE, REBUILD_ADVICE, SILENT_MAX_MS, STARTING
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, SILENT_MAX_MS, STARTING, lost_advice, rebuild_advice
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 
 #: A mirror without a leader cannot report that it is down. So its last verdict counts only for as long as an election may take.
@@ -21,7 +20,6 @@ VERDICT_AGE_MAX_MS: Final = 10_000
 DATA_LAG_MAX_MS: Final = 3_600_000
 
 _DETAILS: Final = "see the details with `keelfs mirror status`"
-_REBUILD: Final = "rebuild it with `keelfs mirror create --replace`"
 _IF_RESTORED: Final = (
     "if this cluster was restored or started from an old disk, the mirror cannot follow it, and may have changes that were "
     "lost here: run `keelfs status` there before you rebuild it"
@@ -29,7 +27,7 @@ _IF_RESTORED: Final = (
 _NO_DATA_COPY: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
 
-def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
+def at_mirror(mirror: MirrorStatusReply, in_pods: bool | None = None) -> Iterator[Problem]:
     """Judge a cluster as a mirror, if it is one, or as a side of an unfinished switchover."""
     if mirror.unfinished:
         text, _, advice = mirror.unfinished.partition("; ")
@@ -39,9 +37,9 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     if not mirror.is_mirror:
         return
     if mirror.needs_copy:
-        endings = (LOST_ADVICE, pods.for_pods(LOST_ADVICE), pods.for_pods(REBUILD_ADVICE))
-        advice = next(filter(mirror.trouble.endswith, endings), _REBUILD)
-        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).removesuffix(advice).rstrip(";: ")
+        endings = (ending(is_pod) for ending in (lost_advice, rebuild_advice) for is_pod in (False, True))
+        advice = next(filter(mirror.trouble.endswith, endings), rebuild_advice(in_pods))
+        reason = mirror.trouble.removesuffix(advice).rstrip(";: ")
         yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {reason}", advice)
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"

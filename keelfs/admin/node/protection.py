@@ -15,6 +15,7 @@ from typing import Final
 
 from keelfs.admin.node.mirror_health import fault_of
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
+from keelfs.base import pods
 from keelfs.base.wording import age_text, counted, size_text
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
@@ -127,9 +128,9 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
         yield protection
 
 
-def problems(group: GroupBackups) -> Iterator[Problem]:
+def problems(group: GroupBackups, in_pods: bool | None = None) -> Iterator[Problem]:
     """Judge the backups of a Raft group, for health.py."""
-    group_problems = [problem for _, problem in _group_problems(group)]
+    group_problems = [problem for _, problem in _group_problems(group, in_pods)]
     yield from group_problems
     if group.volumes and not group.status.has_state and not group_problems:
         text = "the leader has not found or written a complete backup yet"
@@ -151,7 +152,7 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
             )
 
 
-def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
+def _group_problems(group: GroupBackups, in_pods: bool | None = None) -> Iterator[tuple[str, Problem]]:
     """Yield the problems that affect all volumes of a group, the worst first, each with a short text for the volumes' notes."""
     status, lag_s = group.status, group.status.lag_ms // 1000
     if status.intended_store:
@@ -162,7 +163,7 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
         reason = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
             "the leader keeps trying, and meanwhile deletes data only from stores that are full. Every server needs the "
-            "store, free space in it, and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)"
+            f"store, free space in it, and its credentials ({pods.store_keys(in_pods)})"
         )
         summary = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{summary if status.has_state else 'the backups lack a current state'}: {reason}"

@@ -13,6 +13,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.redial import LEARNED_MAX
@@ -225,9 +226,8 @@ def _tls_failure(error: ssl.SSLError) -> StreamEnded:
     if isinstance(error, ssl.SSLCertVerificationError):
         detail = error.verify_message
         if error.verify_code == _EXPIRED:
-            return StreamEnded(
-                StreamEnd.DENIED, "its certificate has expired; make a new one for the node with: keelfs cluster certs renew"
-            )
+            advice = pods.renew_certificate("make a new one for the node with: keelfs cluster certs renew")
+            return StreamEnded(StreamEnd.DENIED, f"its certificate has expired; {advice}")
         return StreamEnded(StreamEnd.DENIED, f"its certificate was not signed by the CA in --tls-ca: {detail}")
     reason = (error.reason or str(error)).lower().replace("_", " ")
     if "alert" in reason:

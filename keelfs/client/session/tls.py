@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import fingerprint
@@ -78,10 +79,8 @@ class ClientTlsFiles:
                 continue
             if certificates and all(certificate.not_valid_after_utc < now for certificate in certificates):
                 expiry = max(certificate.not_valid_after_utc for certificate in certificates)
-                return (
-                    f"{path} ({description}) expired on {expiry:%Y-%m-%d %H:%M} UTC; "
-                    "make a new one with: keelfs cluster certs renew"
-                )
+                advice = pods.renew_certificate("make a new one with: keelfs cluster certs renew")
+                return f"{path} ({description}) expired on {expiry:%Y-%m-%d %H:%M} UTC; {advice}"
         return ""
 
 
@@ -145,7 +144,7 @@ class ConnectionSecurity:
         """Return why the client must not connect to this address, or None if it may."""
         if self.tls is not None or self.insecure or address.is_loopback:
             return None
-        # Never suggest --insecure. The client cannot know that the cluster has no TLS, because anybody can answer in plain text.
+        # Never suggest --insecure. The cluster may have TLS even if the answer is in plain text, because anybody can send that.
         return (
             "without TLS, only loopback addresses are allowed, because others on the network could read and change everything; "
             "give --tls-ca, --tls-cert and --tls-key. If the cluster has no certificates, see docs/operations/security.md"
@@ -205,8 +204,8 @@ def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> Client
     if expired := files.expired():
         return ClientError(f"no TLS connection to {node}: {expired}", exit_code=ExitCode.DENIED)
     if "certificate has expired" in details:
-        message = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
-        return ClientError(message, exit_code=ExitCode.DENIED)
+        advice = pods.renew_certificate("make a new one for the node with: keelfs cluster certs renew")
+        return ClientError(f"the certificate of {node} has expired; {advice}", exit_code=ExitCode.DENIED)
     if "CERTIFICATE_VERIFY_FAILED" in details:
         return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
     if "Hostname Verification" in details:

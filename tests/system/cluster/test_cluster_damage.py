@@ -78,7 +78,9 @@ def test_a_wiped_node_is_refused_until_it_is_removed_and_added(damaged: Cluster)
         node_directory.join(data, cluster.plan.settings(cluster.place("n3")), cluster_id)
         log = Log(cluster, "n3")
         cluster.nodes["n3"].start()
-        log.wait_for_text(r"the disk of n3 is not the one that was a member: remove the node from the cluster and add it again")
+        log.wait_for_text(
+            r"the disk of n3 is not the one that was a member: remove the node from the cluster, and add it again"
+        )
         worker.wait_for_progress()
         view = cluster.view()
         assert view is not None
@@ -277,7 +279,9 @@ def test_cluster_verify_names_the_node_with_a_silently_corrupted_value(damaged: 
         cluster.healthy()
         process = cluster.keelfs("cluster", "verify", cluster.url, check=False)
         assert process.returncode == 1, process.stdout + process.stderr
-        assert "the state of n3 differs. Remove each such node, and add it again" in " ".join(process.stdout.split())
+        assert "the state of n3 differs; remove each such node from the cluster, and add it again" in " ".join(
+            process.stdout.split()
+        )
         worker.wait_for_progress()
         replace(cluster, "n3")
 

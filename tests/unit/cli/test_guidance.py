@@ -168,11 +168,12 @@ def test_commands_that_stop_the_server_refuse_to_run_in_its_pod(
     assert {path.name for path in tmp_path.rglob("*")} == {"node", STATE_NAME}
 
 
-def test_errors_and_messages_in_a_servers_pod_give_remedies_for_pods(
+def test_a_message_in_a_servers_pod_keeps_the_names_of_files(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
     monkeypatch.setenv("POD", "keelfs-meta-1")
+    message = "notes/keelfs mirror demote.txt: the name is in use"
     for write in (console.say, console.fail):
-        write("the log is damaged; remove this node from the cluster, and add it again with an empty directory")
-        assert "damaged; replace this node, as 'Upgrade and repair'" in " ".join(capsys.readouterr().err.split())
+        write(message)
+        assert message in capsys.readouterr().err

@@ -9,6 +9,7 @@ import stat
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
+from keelfs.base import pods
 from keelfs.base.wording import age_text
 from keelfs.core.access.grant import Grant
 from keelfs.metaserver.access.tokens import SKEW_S
@@ -20,11 +21,11 @@ def certificate(fact: facts.CertificateFacts) -> Verdicts:
     if not fact.is_trusted:
         yield problem(f"{subject} was signed by {fact.ca}, which is not in the CA file", "use the ca.crt of the same cluster")
     elif fact.expires_s <= fact.now_s:
-        yield problem(f"{subject} or its CA expired on {date(fact.expires_s)}", ADVICE)
+        yield problem(f"{subject} or its CA expired on {date(fact.expires_s)}", pods.renew_certificate(ADVICE))
     elif fact.starts_s > fact.now_s:
         yield problem(f"{subject} is not valid before {date(fact.starts_s)}", f"set the clock: {SET_CLOCK}")
     elif is_near(fact.expires_s, fact.now_s):
-        yield warning(f"{subject} or its CA expires on {date(fact.expires_s)}", ADVICE)
+        yield warning(f"{subject} or its CA expires on {date(fact.expires_s)}", pods.renew_certificate(ADVICE))
     else:
         yield ok(f"{fact.owner}, signed by {fact.ca}, valid until {date(fact.expires_s)}")
     if fact.used_at and not any(fnmatch.fnmatchcase(fact.used_at.lower(), host.lower()) for host in fact.hosts):

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
+from keelfs.base import pods
 from keelfs.base.descriptor_limit import WANTED
 from keelfs.base.process_ids import process_text
 from keelfs.base.wording import duration_text, size_text
@@ -138,7 +139,10 @@ def descriptors(fact: facts.Descriptors) -> Verdicts:
     process_kind = "server" if fact.is_server else "mount"
     text = f"process {fact.pid} uses {fact.used} of {fact.limit}" if fact.pid else f"a new server would get {fact.limit}"
     if fact.is_server:  # a server budgets its descriptors at startup, so it must be restarted
-        advice = f"set LimitNOFILE={WANTED} in the server's systemd unit, or as root: ulimit -n {WANTED}; then start it again"
+        advice = pods.choose(
+            f"set LimitNOFILE={WANTED} in the server's systemd unit, or as root: ulimit -n {WANTED}; then start it again",
+            f"raise the limit to {WANTED} in the container runtime of the pod's machine, and delete the pod",
+        )
     else:
         advice = f"as root: prlimit --pid {fact.pid} --nofile={max(WANTED, 2 * fact.limit)}"
     if fact.used >= 0.9 * fact.limit:
@@ -162,7 +166,8 @@ def server(fact: facts.ServerFacts) -> Verdicts:
     else:
         yield problem(
             "no server is running",
-            f"its log says why it exited; start it with systemd, or with: {fact.start}",
+            "its log says why it exited; "
+            + pods.choose(f"start it with systemd, or with: {fact.start}", "Kubernetes starts it again"),
             silent=fact.name,
         )
 

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from keelfs.base import pods
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -72,7 +73,10 @@ def remove(
         if has_grant:
             revoking.warn_unless_copied(client, "the revocation of the node's grant")
     removal = group_directory.removal_advice({1}) if force and other_groups else "empty its directory"
-    say(f"node {name} is removed from the cluster; stop its server. Before you add it again, {removal}")
+    advice = pods.choose(
+        f"stop its server. Before you add it again, {removal}", f"lower the chart's meta.replicas, or {pods.replace_node('it')}"
+    )
+    say(f"node {name} is removed from the cluster; {advice}")
 
 
 def transfer(

@@ -104,7 +104,7 @@ def _show(comparison: Comparison, group: str) -> None:
         show(f"keys from {diff.after or 'the start'} to {diff.end or 'the end'} differ on {', '.join(diff.nodes)}")
     if not comparison.equal:
         differing = ", ".join(node.name for node in comparison.nodes if node.differs)
-        show(pods.fitted(f"the state of {differing} differs. Remove each such node, and add it again with an empty directory"))
+        show(f"the state of {differing} differs; {pods.replace_node('each such node')}")
     elif silent:
         show(f"the same on every node that answered; {', '.join(silent)} did not answer")
     else:

@@ -21,7 +21,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
 from keelfs.dashboard import advice
-from keelfs.metaserver.mirror.site_loss import LOST_ADVICE, REBUILD_ADVICE, STARTING
+from keelfs.metaserver.mirror.site_loss import STARTING, lost_advice, rebuild_advice
 from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.rpc.admin_client import admin
@@ -277,7 +277,7 @@ def test_a_starting_mirror_has_unknown_health_at_its_source() -> None:
 
 def test_after_a_restore_the_mirror_says_once_how_to_rebuild_it_and_the_source_refers_to_that() -> None:
     [at_mirror] = verdict(
-        replace(three_nodes(), **mirror(needs_copy=True, trouble=f"another history; {REBUILD_ADVICE}"))
+        replace(three_nodes(), **mirror(needs_copy=True, trouble=f"another history; {rebuild_advice()}"))
     ).problems
     [at_source] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True)])
     assert [str(problem).count("--replace") for problem in (at_mirror, at_source)] == [1, 0]  # only the mirror knows its place
@@ -389,12 +389,12 @@ def test_a_command_in_a_pod_suggests_no_systemctl_if_no_node_answers(monkeypatch
 
 def test_a_replaced_cluster_in_pods_is_sent_to_the_guide() -> None:
     replaced = succession.text(succession.Handover(epoch=1, cluster="other", source="m1:7421", index=0, digest="", at=9))
-    assert verdict(in_pods(read_only={"n1": replaced})).problems[0].advice.endswith(f"use the steps of {pods.REBUILD_SITE}")
+    assert verdict(in_pods(read_only={"n1": replaced})).problems[0].advice.endswith(f"follow {pods.REBUILD_SITE}")
 
 
-@pytest.mark.parametrize("ending", [REBUILD_ADVICE, LOST_ADVICE])
+@pytest.mark.parametrize("ending", [rebuild_advice(True), lost_advice(True)])
 def test_a_halted_mirror_in_pods_is_sent_to_the_guide(ending: str) -> None:
-    status = changelog_pb2.MirrorStatusReply(is_mirror=True, needs_copy=True, trouble=pods.for_pods(f"a gap; {ending}"))
+    status = changelog_pb2.MirrorStatusReply(is_mirror=True, needs_copy=True, trouble=f"a gap; {ending}")
     problem = next(mirror_health.at_mirror(status))
     assert problem.text.endswith("its source: a gap")
     assert problem.advice.endswith(pods.REBUILD_SITE)

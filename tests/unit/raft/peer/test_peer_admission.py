@@ -281,7 +281,7 @@ async def test_pending_handshakes_are_bounded_and_do_not_block_members() -> None
         ({"cluster_id": UUID}, Reason.CLUSTER, f"belongs to cluster {UUID}, this node to {CLUSTER}"),
         ({"name": "n2"}, Reason.NAME, "this node's own name"),
         ({"name": "n9"}, Reason.NOT_MEMBER, "n9 is not a member"),
-        ({"incarnation": UUID}, Reason.OTHER_DISK, "remove the node from the cluster and add it again"),
+        ({"incarnation": UUID}, Reason.OTHER_DISK, "remove the node from the cluster, and add it again"),
         ({"incarnation": UUID, "membership_index": 0}, Reason.OTHER_DISK, "not the one that was a member"),
     ],
 )
