@@ -126,6 +126,8 @@ class SessionTrash:
         async def one_by_one() -> list[admin_pb2.RestoreResult]:
             return [await self._move(move) for move in moves]
 
+        self._paths = {ino: path for ino, path in self._paths.items() if path is not None}  # the moves may bring them back
+        self._names.clear()
         return self._run(one_by_one())
 
     async def _move(self, move: admin_pb2.RestoreMove) -> admin_pb2.RestoreResult:

@@ -103,11 +103,11 @@ class WholeTrash:
 
 
 class TrashView:
-    """The contents of the trash when this object was created."""
+    """The contents of the trash when this object was created, or only `items`."""
 
-    def __init__(self, source: TrashSource) -> None:
+    def __init__(self, source: TrashSource, items: Iterable[Removed] | None = None) -> None:
         self.source = source
-        self.items = list(source.removed())
+        self.items = list(source.removed() if items is None else items)
         self._by_ino = {item.ino: item for item in self.items}
         #: directory -> its former path; None: it no longer exists
         self._paths: dict[int, bytes | None] = {}
@@ -178,11 +178,11 @@ class TrashView:
             seen.add((item := ancestor).ino)
         return False
 
-    def restore(self, items: Sequence[Removed], to: int = 0) -> list[MoveOutcome]:
+    def restore(self, items: Sequence[Removed], to: int = 0, *, keeps_newer: bool = False) -> list[MoveOutcome]:
         """Restore files and directories, together with their removed ancestors, and return each move's outcome or error.
 
         A nonzero `to` is the inode of a directory to restore into, instead of the original location. An item is left out if a
-        requested tree has a newer file with its name.
+        requested tree has a newer file with its name; with `keeps_newer`, if any file has it.
         """
         chosen = {item.ino: item for item in items}
         requested = dict(chosen)
@@ -196,16 +196,33 @@ class TrashView:
             moves.append(
                 (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
             )
+        unseen = self._without_place(chosen) if any(item.is_dir for item in items) else []
         outcomes, replaced = [], set()
         for start in range(0, len(moves), MOVES_PER_REQUEST):
             part = moves[start : start + MOVES_PER_REQUEST]
             answers = self.source.move([move for _, move in part])
             for (item, _), answer in zip(part, answers, strict=True):
-                if answer.errno == errno.EEXIST and self._chosen_above(item, requested) is not None:
+                if answer.errno == errno.EEXIST and (keeps_newer or self._chosen_above(item, requested) is not None):
                     replaced.add(item.ino)
                 else:
                     outcomes.append((item, MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail)))
-        return [outcome for item, outcome in outcomes if not self._is_inside(item, replaced)]
+        results = [outcome for item, outcome in outcomes if not self._is_inside(item, replaced)]
+        trees = [item for item, outcome in outcomes if item.is_dir and item.ino in requested and not outcome.errno]
+        return results + self._restore_into(trees, unseen) if unseen and trees else results
+
+    def _without_place(self, chosen: dict[int, Removed]) -> list[Removed]:
+        """Return the other items that may belong to a removed tree, into which a session cannot look."""
+        if self.source.assembles:
+            return []
+        return [item for item in self.items if item.ino not in chosen and self.path(item) is None]
+
+    def _restore_into(self, trees: Sequence[Removed], unseen: Sequence[Removed]) -> list[MoveOutcome]:
+        """Restore those of the `unseen` items that turn out to belong to the trees, which have just been restored."""
+        view = TrashView(self.source, unseen)
+        tops = {item.ino for item in trees}
+        paths = tuple(filter(None, (self.source.directory_path(item.ino) for item in trees if item.parent not in tops)))
+        items = view.newest([item for item in unseen if (view.path(item) or b"").startswith(paths)])
+        return view.restore(items, keeps_newer=True)
 
     def _chosen_above(self, item: Removed, chosen: dict[int, Removed]) -> Removed | None:
         ancestor = self.above(item)

@@ -364,11 +364,11 @@ def test_quantity_parses_kubernetes_quantities() -> None:
     assert {text: quantity(text) for text in sizes} == sizes
 
 
-async def run_as_admin(scene: Scene, *words: str) -> str:
+async def run_trash(scene: Scene, *words: str, client: str = "admin", path: str = "") -> str:
     """Run `keelfs trash` on the volume, and return its output."""
-    files = {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"}
+    files = {"CA": "ca.crt", "CERT": f"{client}.crt", "KEY": f"{client}.key"}
     env = {f"KEELFS_TLS_{name}": str(scene.site.certs / file) for name, file in files.items()}
-    url = f"keel://{scene.site.admin.listen}/vol"
+    url = f"keel://{scene.site.admin.listen}/vol{path}"
     return (await asyncio.to_thread(keelfs, "trash", words[0], url, *words[1:], env=env)).stdout
 
 
@@ -378,10 +378,10 @@ async def test_an_administrator_finds_a_deleted_claim_in_the_trash_and_brings_it
     await scene.fill("k8s/pvc-a/file", 8192)
     await scene.call("DeleteVolume", volume_id=volume.volume_id)
     claim = {"namespace": "team", "name": "data", "persistent_volume": "pvc-a", "capacity": 1 << 20, "used": 8192}
-    listed = json.loads(await run_as_admin(scene, "list", "--json"))
+    listed = json.loads(await run_trash(scene, "list", "--json"))
     assert {record["path"]: record["claim"] for record in listed if record["claim"]} == {"k8s/pvc-a": claim}
-    assert "8 KiB of 1 MiB k8s/pvc-a team/data" in " ".join((await run_as_admin(scene, "list")).split())
-    await run_as_admin(scene, "restore", "k8s/pvc-a")
+    assert "8 KiB of 1 MiB k8s/pvc-a team/data" in " ".join((await run_trash(scene, "list")).split())
+    await run_trash(scene, "restore", "k8s/pvc-a")
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/file"}
     assert await scene.quotas() == {"k8s/pvc-a": 1 << 20}
 
@@ -398,7 +398,8 @@ async def test_the_trash_ignores_a_forged_name_of_a_claim(scene: Scene, forged: 
 
 
 @pytest.mark.full
-async def test_a_deleted_claim_comes_back_whole_if_only_some_owners_have_quotas(scene: Scene) -> None:
+@pytest.mark.parametrize("client", ["admin", "csi"])
+async def test_a_deleted_claim_comes_back_whole_if_only_some_owners_have_quotas(scene: Scene, client: str) -> None:
     volume = await scene.create("pvc-a")
     await scene.mkdir("k8s/pvc-a/of-root")
     await scene.fill("k8s/pvc-a/of-root/file", 1)
@@ -409,7 +410,7 @@ async def test_a_deleted_claim_comes_back_whole_if_only_some_owners_have_quotas(
         await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, bytes=1 << 30))
     await scene.call("DeleteVolume", volume_id=volume.volume_id)
     assert reads.getattr(scene.site.server.resources.store, file).flags & TRASHED, "it is an entry of its own"
-    await run_as_admin(scene, "restore", "k8s/pvc-a")
+    await run_trash(scene, "restore", "pvc-a", client=client, path="/k8s")
     assert await scene.stat("k8s/pvc-a/of-root/file") is not None
 
 
@@ -420,7 +421,8 @@ async def remove(scene: Scene, path: str) -> None:
 
 
 @pytest.mark.full
-async def test_a_claim_comes_back_without_complaints_about_files_that_it_had_replaced(scene: Scene) -> None:
+@pytest.mark.parametrize("client", ["admin", "csi"])
+async def test_a_claim_comes_back_without_complaints_about_files_that_it_had_replaced(scene: Scene, client: str) -> None:
     volume = await scene.create("pvc-a")
     await scene.mkdir("k8s/pvc-a/run")
     await scene.mkdir("k8s/pvc-a/run/tmp")
@@ -432,7 +434,8 @@ async def test_a_claim_comes_back_without_complaints_about_files_that_it_had_rep
     await scene.fill("k8s/pvc-a/run/latest", 2)
     before = await scene.paths("k8s/pvc-a")
     await scene.call("DeleteVolume", volume_id=volume.volume_id)
-    assert json.loads(await run_as_admin(scene, "restore", "k8s/pvc-a", "--json")) == {"restored": 1, "failed": []}
+    report = await run_trash(scene, "restore", "pvc-a", "--json", client=client, path="/k8s")
+    assert json.loads(report) == {"restored": 1, "failed": []}
     assert await scene.paths("k8s/pvc-a") == before
 
 
@@ -446,7 +449,7 @@ async def test_a_claim_comes_back_without_the_files_of_an_earlier_namesake(scene
         await scene.fill(f"k8s/pvc-a/run/{name}", 1)
         await remove(scene, f"k8s/pvc-a/run/{name}")
         await scene.call("DeleteVolume", volume_id=volume.volume_id)
-    await run_as_admin(scene, "restore", "k8s/pvc-a", *["--to", f"keel://{scene.site.admin.listen}/vol/{to}"] * bool(to))
+    await run_trash(scene, "restore", "k8s/pvc-a", *["--to", f"keel://{scene.site.admin.listen}/vol/{to}"] * bool(to))
     top = to or "k8s"
     assert {path for path in await scene.paths(top) if ".csi" not in path} == {
         f"{top}/pvc-a{rest}" for rest in ("", "/run", "/run/new")
