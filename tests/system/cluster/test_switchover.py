@@ -228,8 +228,8 @@ def test_the_advice_of_status_repairs_a_switchover_whose_source_is_lost(home: Pa
         east.unmount("mnt")
         await_copy(east, west)
         assert ["is a mirror" in health(site) for site in (east, west)] == [False, True]
-        set_quota = ("quota", "set", west.url, "--bytes", "1GiB")
-        keelfs(*set_quota, "--admin", keelfs(*set_quota, check=False).stderr.split("--admin ")[1].split()[0])
+        set_volume = ("volume", "set", west.url, "--trash-days", "2")
+        keelfs(*set_volume, "--admin", keelfs(*set_volume, check=False).stderr.split(" is ")[-1].split()[0])
         with east.admin() as old, west.admin() as new:
             Switchover(old, new, DEADLINE_S).swap_roles()
         east.server.kill()

@@ -180,7 +180,7 @@ async def test_a_single_node_lists_itself_and_refuses_membership_changes(tmp_pat
         assert reply.leader == reply.name == member.name
         with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster init"):
             await stub.AddMember(learner())
-        with pytest.raises(grpc.aio.AioRpcError, match="cannot take over"):
+        with pytest.raises(grpc.aio.AioRpcError, match="there is no other voter"):
             await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest())
         index = (await stub.MarkDigest(admin_pb2.MarkDigestRequest())).index
         digest = await stub.Digest(admin_pb2.DigestRequest(index=index, timeout_ms=5000))

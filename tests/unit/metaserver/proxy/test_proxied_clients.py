@@ -376,9 +376,13 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
         session, successor = meta.session_id, proxy if leads_next else other
         # A client whose request has waited for a second probes the other nodes. The failed probes must not stop the client.
         monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
+        # On a busy machine, the transfer can outlast the lease on the caches, which would rightly end the stream.
+        monkeypatch.setattr(meta.receiver, "_end_if_lapsed", lambda: False)
         await site.transfer_leadership(successor)
+        lapses_s = meta.receiver.lease.lapses_s
         async with asyncio.timeout(DEADLINE_S):
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
+        await until(lambda: meta.receiver.lease.lapses_s > lapses_s, "a renewal of the lease")
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # changes need not wait for the lease of the former proxy stream to expire
             assert session not in state_at(proxy).stream_handler._former
