@@ -28,7 +28,6 @@ from keelfs.core.cluster import mirror
 from keelfs.core.declaration import Depends, Does
 from keelfs.core.operations import requests_that, requests_with
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.call_rules import FORWARDED
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -47,6 +46,8 @@ from keelfs.raft.errors import ReplicationError
 #: The requests that the mirror answers itself. An `open` is also sent to the source, so that the source does not free the file
 #: while it is open.
 LOCAL_KINDS: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
+#: The admin calls of a session that the source answers. The admin port forwards them too (admin/call_rules.py).
+SOURCE_CALLS: Final = frozenset(("ListPolicies", "RecallFiles"))
 _OPENING: Final = requests_that(Does.OPEN)
 #: Notifications of the source that this node cannot generate itself.
 _FORWARDED_NOTIFICATIONS: Final = frozenset(
@@ -169,7 +170,7 @@ class ForwardedSession:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
             if kind == "admin_call" and request.admin_call.method:  # without a method, it continues the last call
-                self._calls_source = self._source is not None and f"Admin.{request.admin_call.method}" in FORWARDED
+                self._calls_source = self._source is not None and request.admin_call.method in SOURCE_CALLS
             if kind == "admin_call" and self._calls_source:
                 source_frame.requests.append(raw)
                 forwarded_count += 1

@@ -215,8 +215,7 @@ class StoppedNode:
         if self._replicator is None:
             raise ClientError(
                 f"{self._directory} belongs to a node of a cluster, and cannot be repaired alone. Start the cluster, and "
-                "repair the volume by its keel:// URL. If only this node is damaged, remove it from the cluster, and add it "
-                "again with an empty directory"
+                f"repair the volume by its keel:// URL. If only this node is damaged, {pods.replace_node('it')}"
             )
         writes = Writes(self._replicator, self._store, functools.partial(machine.last_time, self._store), wall_ns=time.time_ns)
         with translating_errors(self._directory):

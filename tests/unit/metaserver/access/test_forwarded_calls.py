@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import closing
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -14,9 +15,10 @@ from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import history
 from keelfs.core.entry import SetQuota
 from keelfs.metaserver.access import tokens
-from keelfs.metaserver.admin import forwarding, relay
+from keelfs.metaserver.admin import forwarding, relay, session_calls
 from keelfs.metaserver.admin.call_rules import FORWARDED, RULES
 from keelfs.metaserver.mirror import switchover
+from keelfs.metaserver.mirror.forwarded_session import SOURCE_CALLS
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -60,6 +62,10 @@ def test_only_unary_calls_are_forwarded_and_none_that_changes_grants_or_volumes(
     assert not any(METHODS[method].server_streaming or METHODS[method].client_streaming for method in FORWARDED)
     for_admins = {method for method in FORWARDED if Role.MOUNT not in RULES[method].roles}
     assert for_admins == {"Admin.Restore", "Admin.RestoreSnapshot", "Admin.SetJunction"}
+
+
+def test_a_session_forwards_the_same_calls_as_the_admin_port():
+    assert {name for name in session_calls.methods(Mock(), Mock(), Mock()) if f"Admin.{name}" in FORWARDED} == SOURCE_CALLS
 
 
 async def test_a_tenant_changes_its_directory_through_a_mirror_under_its_own_name_and_reads_each_change(tmp_path):
