@@ -270,9 +270,10 @@ def test_critical_pods_get_the_resource_quota_that_gke_requires() -> None:
 def test_templates_do_not_depend_on_the_cluster_the_time_or_randomness() -> None:
     """Otherwise Argo CD and `helm template` would render different objects than `helm install` does."""
     impure = r"\b(lookup|now|rand[A-Z]\w*|uuidv4|gen[A-Z]\w*|Capabilities|IsInstall|IsUpgrade|Revision)\b"
-    actions = [
-        action for path in CHART.glob("templates/*") for action in re.findall(r"\{\{(?!-? ?/\*).*?\}\}", path.read_text())
-    ]
+    texts = {path.name: path.read_text() for path in CHART.glob("templates/*")}
+    without_output = r"\{\{- (/\*(?s:.*?)\*/|(\$\w+ :=|if|else|end|fail) .*?)\}\}"
+    assert not re.sub(without_output, "", texts.pop("upgrade-check.yaml")).strip()  # it can only refuse
+    actions = [action for text in texts.values() for action in re.findall(r"\{\{(?!-? ?/\*).*?\}\}", text)]
     assert len(actions) > 100
     assert [action for action in actions if re.search(impure, re.sub('"[^"]*"', "", action))] == []
 

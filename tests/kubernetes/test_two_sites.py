@@ -176,6 +176,15 @@ def test_the_mirror_has_no_key_of_the_ca_and_no_node_name_of_its_source(sites: T
     Release(sites.east.cluster).keelfs("status", "--check")
 
 
+@pytest.mark.parametrize(
+    ("site", "files"), [("east", ""), ("east", "east"), ("east", "sites west"), ("west", ""), ("west", "sites east")]
+)
+def test_helm_refuses_an_upgrade_without_the_values_files_of_the_site(sites: TwoSites, site: str, files: str) -> None:
+    options = " ".join(f"-f {name}.yaml" for name in ("keelfs-values", *files.split()))
+    upgrade = f"helm --kube-context {site} upgrade keelfs packaging/helm/keelfs -n keelfs --dry-run=server {options}"
+    assert "give helm all values files of this site" in sites.shell(f"{upgrade} 2>&1; true")
+
+
 def test_pods_at_the_mirror_read_the_data_set_while_the_bucket_of_the_source_is_blocked(sites: TwoSites) -> None:
     east, west = (cloud.cluster.namespace("training") for cloud in (sites.east, sites.west))
     digest = "cat /data/* | md5sum"
