@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from keelfs.admin.node import node_directory
+from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base import patience
 from keelfs.base.errors import ClientError
 from keelfs.csi.meta import backups, issuing, membership, setup
@@ -166,6 +168,15 @@ def test_the_values_of_a_mirror_must_fit_its_secret(spec: WantedSecrets, message
         issue(spec, site_secret(), NOW_S)
 
 
+def test_a_mirror_whose_secret_does_not_fit_gives_the_entry_that_the_first_site_needs() -> None:
+    west = replace(WEST, namespace="elsewhere", clients=["dashboard"])
+    with pytest.raises(ClientError) as refusal:
+        issue(west, site_secret(), NOW_S)
+    entry = json.loads(str(refusal.value).split("`")[1].removeprefix("site.mirrors.west: "))
+    east = issue(replace(EAST, site=replace(EAST.site, mirrors={"west": MirrorValues(**entry)})), {}, NOW_S)
+    assert "keelfs-client-dashboard" in issue(west, {SITE_SECRET: east[SITE_SECRET]}, NOW_S)
+
+
 def test_a_site_cannot_change_the_names_of_its_nodes() -> None:
     with pytest.raises(ClientError, match=r'set site\.mirrorName to ""'):
         issue(WEST, issue(WANTED, {}, NOW_S) | site_secret(), NOW_S)
@@ -216,6 +227,16 @@ def test_a_pod_with_an_empty_disk_does_not_create_a_second_cluster(
     with pytest.raises(ClientError, match="starts no new cluster, because the ConfigMap"):
         prepare_alone(False)
     assert not (tmp_path / "node").exists()
+
+
+def test_a_pod_that_waits_for_the_first_one_points_to_its_log(tmp_path: Path) -> None:
+    with socket.socket() as unreachable:
+        unreachable.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{unreachable.getsockname()[1]}"
+        node = NodeSettings("keelfs-meta-1", address, address, address)
+        with pytest.raises(ClientError, match=f"{address}. If no pod has data, .* keelfs-meta-0") as refusal:
+            membership.prepare(tmp_path / "node", node, address, None, None)
+    assert "--admin" not in str(refusal.value)
 
 
 def test_a_node_keeps_its_data_unless_its_join_was_interrupted(prepare_alone: Callable[[bool], str], tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ copies. The mirror's Job distributes them from there.
 
 from __future__ import annotations
 
+import json
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -130,9 +131,8 @@ def _checked_site_secret(spec: WantedSecrets, files: Mapping[str, str] | None) -
     secret, value = sites.secret_name(spec.site.mirror_name), f"site.mirrors.{spec.site.mirror_name}"
     if files is None:
         raise ClientError(f"the Secret {secret} is missing; copy it from the first site, as {sites.GUIDE} shows")
-    advice = (
-        f"correct the values here, or the hosts, namespace and clients of {value} at the first site, and copy {secret} again"
-    )
+    needed = json.dumps({"hosts": list(spec.site.hosts), "namespace": spec.namespace, "clients": list(spec.clients)})
+    advice = f"the values here need `{value}: {needed}` at the first site. Correct either site, and copy {secret} again"
     stems = [*map(addresses.pod, range(spec.replicas)), *spec.identities]
     for name in ["ca.crt", OTHER_SITES, *(f"{stem}.{kind}" for stem in stems for kind in _KINDS)]:
         if name not in files:

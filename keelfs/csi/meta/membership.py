@@ -86,8 +86,14 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
         try:
             old_member = joining.find(cluster.members(), node.name)
         except ClientError as error:
-            if first is None or error.exit_code != ExitCode.UNAVAILABLE:
+            if error.exit_code != ExitCode.UNAVAILABLE:
                 raise
+            if first is None:
+                cause = str(error).partition(". ")[0]  # the advice that follows is for somebody who runs a command
+                raise ClientError(
+                    f"{cause}. If no pod has data, the container `join` of {addresses.pod(0)} begins; see its log",
+                    exit_code=error.exit_code,
+                ) from error
             return _bootstrap(data, node, admin, first, unfinished)
         _require_empty(data)
         if old_member is not None:
