@@ -28,10 +28,15 @@ _REMEDIES: Final = {
         "the CronJob keelfs-renew, or replace the CA, as docs/reference/kubernetes.md describes"
     ),
     r"with: keelfs cluster certs renew": "with the CronJob keelfs-renew",
+    r"`keelfs format` or `keelfs backup setup` has written it .* --recovery-key": (
+        "It is in the Secret keelfs-recovery. Repeat the command with `kubectl exec -i`, and give it your copy of that key: "
+        "--recovery-key /dev/stdin < recovery.key. If the command asks a question, also give --yes"
+    ),
     r"under systemd: in /etc/keelfs/meta-NAME\.env": "in the Secret that the chart's store.secret names",
     r"If it has stopped, start it again with 'systemctl .*? data directory\.": (
         f"If its server runs in a pod, {FIND_PODS} shows whether that is ready."
     ),
+    r"^timedatectl set-ntp true": "on the pod's machine: timedatectl set-ntp true",
     r"start it with systemd, or with: .*": "Kubernetes starts it again",
     r"(set LimitNOFILE=\d+ in the server's systemd unit, .*|raise `ulimit -v` or systemd's LimitAS)": (
         "raise the limit in the container runtime of the pod's machine"

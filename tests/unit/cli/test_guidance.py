@@ -12,10 +12,12 @@ import pytest
 
 from keelfs import __version__
 from keelfs.admin.node import node_directory
+from keelfs.admin.stores import backup_setup
 from keelfs.base import console
 from keelfs.base.quantity import parse_large_size
 from keelfs.cli import examples, main
 from keelfs.cli.commands import server
+from keelfs.objects.key_source import KeyUnusable
 from keelfs.raft.offline.founding import STATE_NAME
 from tests.command_reference import COMMANDS
 
@@ -176,3 +178,14 @@ def test_errors_and_messages_in_a_servers_pod_give_remedies_for_pods(
     for write in (console.say, console.fail):
         write("the log is damaged; remove this node from the cluster, and add it again with an empty directory")
         assert "damaged; replace this node, as 'Upgrade and repair'" in " ".join(capsys.readouterr().err.split())
+
+
+def test_a_servers_pod_says_how_to_give_it_the_recovery_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setenv("POD", "keelfs-meta-1")
+    with pytest.raises(KeyUnusable) as missing:
+        backup_setup.read_key("0123456789abcdef", None)
+    console.fail(str(missing.value))
+    assert "--recovery-key /dev/stdin < recovery.key" in " ".join(capsys.readouterr().err.split())

@@ -28,6 +28,7 @@ from keelfs.admin.doctor.probes import credentials
 from keelfs.admin.doctor.scope import LOCK, DataDirectory, DoctorScope
 from keelfs.admin.node import node_settings, processes
 from keelfs.admin.node.node_directory import UNFINISHED_NAME
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.process_ids import proc_path
 from keelfs.fuseclient.kernel import codec
@@ -49,8 +50,10 @@ _BLOCKERS: Final = {
 
 def observe(probes: Probes, scope: DoctorScope) -> None:
     probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
-    probes.observe(facts.Fuse, "", partial(fuse_offer, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
-    probes.observe(facts.UserMounts, "", _user_mounts)
+    if not pods.in_server_pod():  # nobody mounts there, and nobody could
+        trial = partial(fuse_offer, needed=not scope.is_running_here)
+        probes.observe(facts.Fuse, "", trial, math.ceil(_TRIAL_S / probes.limit_s))
+        probes.observe(facts.UserMounts, "", _user_mounts)
     probes.observe(facts.Python, "", _python)
     probes.observe(facts.MemoryFacts, "", _memory)
     probes.observe(facts.ClockSync, "", _clock_sync)
