@@ -84,7 +84,7 @@ def find_owner(sites: Sequence[Sequence[str]], admin: ClientTlsFiles | None) -> 
 
     Returns the owner's admin addresses, which are empty if none was found, and a line about each site that is not the owner.
     """
-    findings = []
+    findings: list[str] = []
     for hosts in sites:
         admins = [addresses.with_port(host, addresses.ADMIN_PORT) for host in hosts]
         try:
