@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keelfs.admin.stores import store_owner
+from keelfs.base import pods
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
@@ -31,9 +32,14 @@ def key_file(key_name: str) -> Path:
 def read_key(key_name: str, file: Path | None) -> bytes:
     """Read the recovery key with this ID from `file`, or else from its default file. Raises KeyUnusable."""
     if file is None and not os.path.exists(key_file(key_name)):
+        advice = pods.choose(
+            "`keelfs format` or `keelfs backup setup` has written it to that directory on the machine where it ran; give it "
+            "with --recovery-key",
+            "It is in the Secret keelfs-recovery. Repeat the command with `kubectl exec -i`, and give it your copy of that "
+            "key: --recovery-key /dev/stdin < recovery.key. If the command asks a question, also give --yes",
+        )
         raise KeyUnusable(
-            f"these backups need the recovery key {key_name}, which is not in {key_file(key_name).parent}. `keelfs format` "
-            "or `keelfs backup setup` has written it to that directory on the machine where it ran; give it with --recovery-key"
+            f"these backups need the recovery key {key_name}, which is not in {key_file(key_name).parent}. {advice}"
         )
     source = KeySource(os.fspath(file or key_file(key_name)))
     for key in source.read():

@@ -12,10 +12,12 @@ import pytest
 
 from keelfs import __version__
 from keelfs.admin.node import node_directory
+from keelfs.admin.stores import backup_setup
 from keelfs.base import console
 from keelfs.base.quantity import parse_large_size
 from keelfs.cli import examples, main
 from keelfs.cli.commands import server
+from keelfs.objects.key_source import KeyUnusable
 from keelfs.raft.offline.founding import STATE_NAME
 from tests.command_reference import COMMANDS
 
@@ -177,3 +179,14 @@ def test_a_message_in_a_servers_pod_keeps_the_names_of_files(
     for write in (console.say, console.fail):
         write(message)
         assert message in capsys.readouterr().err
+
+
+def test_a_servers_pod_says_how_to_give_it_the_recovery_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
+    monkeypatch.setenv("POD", "keelfs-meta-1")
+    with pytest.raises(KeyUnusable) as missing:
+        backup_setup.read_key("0123456789abcdef", None)
+    console.fail(str(missing.value))
+    assert "--recovery-key /dev/stdin < recovery.key" in " ".join(capsys.readouterr().err.split())
