@@ -3,10 +3,10 @@
 consistency  source     the mount
 local        -          reads; its session exists only on this node, and changes are refused with EROFS
 others       is up      has a session of the source (forwarded_session.py)
-others       is down    existing mounts can read, and their changes wait; new ones are treated as local until the source is back
+others       is down    reads, and its changes wait; a new mount has a local *stand-in* session until the source is back
 others       went back  is treated as local, if the source has lost changes that this mirror has
 
-A new mount with strong consistency is refused instead of being treated as local, because it would read an old state.
+A new mount with strong consistency is refused instead of getting a local session, because it would read an old state.
 """
 
 from __future__ import annotations
@@ -115,6 +115,7 @@ class ForwardedSessions:
     def on_local_session(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         if attach.consistency != meta_pb2.LOCAL:
             self._stand_ins.add(session.id)
+            session.is_stand_in = self._refused_position != history.position(self._txn)
 
     def reattached(self, session: int) -> None:
         """Do nothing, because a mirror does not track reattaching sessions."""

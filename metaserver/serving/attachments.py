@@ -176,7 +176,7 @@ class Attachments:
             volume = reads.volume(store, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(store, volume)
         attached.ttl_ms = int(self._sessions.ttl_s * 1000)
-        attached.resumed = resumed
+        attached.resumed, attached.stand_in = resumed, session.is_stand_in
         attached.leased_until = reads.leased_until(store, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens

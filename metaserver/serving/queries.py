@@ -292,6 +292,8 @@ def _open(query: Queries, session: LiveSession, stream: Stream, request: meta_pb
     is_read_only = query.txn.is_read_only(inode.ino)
     if is_read_only and message.flags & (os.O_ACCMODE | os.O_TRUNC):
         raise read_only.refusal()
+    if session.is_stand_in and message.flags & (os.O_ACCMODE | os.O_TRUNC):
+        raise FsError(errno.EINPROGRESS)  # wait here, because written data would not outlive this session
     query.authority.require_openable(inode)
     slices = reads.read_slices(query.txn, inode.ino, 0, 1) if message.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)

@@ -88,6 +88,7 @@ class LiveSession:
         "identity",
         "is_returning",
         "is_searching",
+        "is_stand_in",
         "is_stateless",
         "is_transient",
         "is_unlisted",
@@ -110,6 +111,7 @@ class LiveSession:
 
     def __init__(self, record: SessionRecord, last_contact_s: float, *, awaited: bool) -> None:
         self.id = record.session
+        self.is_stand_in = False  # at a mirror: its changes wait until a session of the source replaces it
         self.is_stateless = record.stateless
         self.is_transient = record.stateless  # each attach updates it
         self.volume = record.volume

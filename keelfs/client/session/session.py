@@ -94,6 +94,7 @@ class Session:
         # The client chooses the next session's secret, so that a repeated attach does not create a second session.
         self._new_secret = secrets.token_bytes(SECRET_BYTES)
         self.is_dormant = False
+        self._is_stand_in = False  # it exists only at a mirror, so no change that is sent takes effect
         self.may_block_others = False  # it has asked for a lock or used a lease, so it may have locks or claims
         self._conditions: dict[int, int] = {}  # by inode: the log index that its commits carry (`make_conditional`)
         self._last_seq = 0
@@ -233,7 +234,7 @@ class Session:
                 del self._pending[pending.id]
                 continue
             parts.append(pending.raw)
-            pending.sent = True
+            pending.sent |= not self._is_stand_in
             size += cost
             self._openings_in_flight += pending.opens
             self.in_flight += 1
@@ -375,6 +376,7 @@ class Session:
     def accepted(self, attached: pb.Attached) -> None:
         """Store the session's number and secret from an accepted attach."""
         self.id, self.secret = attached.session, attached.secret
+        self._is_stand_in = attached.stand_in
 
     def holds_only(self, listed: Iterable[int]) -> bool:
         """Whether all held inodes are among those that an attach has listed."""

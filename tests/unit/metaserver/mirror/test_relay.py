@@ -143,7 +143,7 @@ async def test_while_the_source_is_down_reads_succeed_and_changes_wait(tmp_path,
             new = await copy.peer()
             for peer in (resumed, new):
                 assert not (await peer.lookup(b"mine")).errno
-            assert (await new.create(b"no")).errno == errno.EROFS
+            assert (await new.create(b"later")).errno == errno.EINPROGRESS
             assert (await strong.lookup(b"mine")).errno == errno.ETIMEDOUT
             with pytest.raises(Disconnected, match="strong consistency"):
                 await copy.peer(consistency=meta_pb2.STRONG)
