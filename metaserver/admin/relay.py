@@ -17,7 +17,7 @@ from keelfs.base.clock import Alarm
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.mirror.other_cluster import certificates, open_channel
+from keelfs.metaserver.mirror.other_cluster import KEEPALIVE, certificates, open_channel
 from keelfs.protocol.grpc_errors import is_unsent, trailers_of
 from keelfs.protos.referral import NO_RELAY, RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
@@ -37,8 +37,7 @@ HOPS_MAX: Final = 3  # to the first Raft group, to the volume's group, and to it
 _CHECK_S: Final = 0.25
 OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 2000),  # this limits how long connecting may take
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
+    *KEEPALIVE,
 )
 
 

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 #: Records come in batches of 1 MiB, but a single one may be as large as an entry of the log.
 _BATCH_BYTES_MAX: Final = 96 << 20
+#: Options for a channel that is kept. They also close a connection whose packets are lost. Otherwise it would stay silent until
+#: TCP's next retransmission, which can be two minutes after the network is back.
+KEEPALIVE: Final = (("grpc.keepalive_time_ms", 10_000), ("grpc.keepalive_timeout_ms", 10_000))
 _HOPS_MAX: Final = 3
 _FOLLOWERS_MAX: Final = 4
 _NODE_S: Final = 2.0
@@ -152,7 +155,7 @@ class OtherCluster:
         source: str,
         tls: TlsFiles | None,
         stub: Any = changelog_pb2_grpc.MirrorStub,
-        options: Sequence[tuple[str, int]] = (),
+        options: Sequence[tuple[str, int]] = KEEPALIVE,
     ) -> None:
         self._options = options
         self._stub = stub
