@@ -377,10 +377,13 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def Replace(self, request: changelog_pb2.ReplaceRequest, context: object) -> changelog_pb2.ReplaceReply:
         self._leader_state()
-        if request.cluster != self._resources.cluster_id():
+        mirror_info = mirror.find(self._txn)
+        # A replaced site that was rebuilt as the caller's mirror has a new ID, and answers for its former cluster.
+        follows_caller = mirror_info is not None and mirror_info.cluster == request.owner.cluster
+        if request.cluster != self._resources.cluster_id() and not follows_caller:
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
-        if (mirror_info := mirror.find(self._txn)) is not None:
+        if mirror_info is not None:
             pause, last_switchover = succession.pause(self._txn), succession.switchover(self._txn)
             successor = pause or (
                 mirror_info if last_switchover is not None and last_switchover.cluster == request.cluster else None

@@ -105,6 +105,8 @@ def test_a_replaced_site_becomes_a_mirror_only_with_a_ticket(two: Sites, is_kube
     assert "first node of a mirror" in east.start()
     await_copy(east)
     assert owners(east, west) == ["west"]
+    with west.admin() as owner:
+        wait_for(lambda: owner.mirror_status().fenced, "the end of the owner's attempts to notify the lost cluster")
     east.keelfs("mirror", "switchover", "--yes")
     assert owners(east, west) == ["east"]
 
