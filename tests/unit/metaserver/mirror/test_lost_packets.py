@@ -46,4 +46,3 @@ async def test_a_connection_whose_packets_are_lost_is_replaced(tmp_path: Path, m
                         with contextlib.suppress(CallFailed):
                             await other.call("Status", request)
                             break
-                        await asyncio.sleep(0.1)
