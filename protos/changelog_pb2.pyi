@@ -444,6 +444,7 @@ class FollowRequest(_message.Message):
     AFTER_NS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     IS_MIRROR_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """Start after this index. 0 means the beginning."""
     digest: _builtins.bytes
@@ -458,6 +459,8 @@ class FollowRequest(_message.Message):
     """Set by a mirror: the cursor of its state. A cluster whose history lacks it says where the histories part."""
     is_mirror: _builtins.bool
     """The caller is a mirror, so other readers cannot use up its streams."""
+    cluster: _builtins.str
+    """Set by a mirror: the ID of its source. Any other cluster refuses, even one that was restored with the same history."""
     def __init__(
         self,
         *,
@@ -467,10 +470,11 @@ class FollowRequest(_message.Message):
         after_ns: _builtins.int = ...,
         cursor: _builtins.str = ...,
         is_mirror: _builtins.bool = ...,
+        cluster: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "cursor", b"cursor", "digest", b"digest", "is_mirror", b"is_mirror", "source_cluster", b"source_cluster"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "cluster", b"cluster", "cursor", b"cursor", "digest", b"digest", "is_mirror", b"is_mirror", "source_cluster", b"source_cluster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

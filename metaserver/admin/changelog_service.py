@@ -118,7 +118,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                     yield batch
 
     async def _own_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
-        cursor = _decode(request.cursor)
+        cursor, own_id = _decode(request.cursor), self._resources.cluster_id()
+        # A mirror fences its source by the ID, so it must not follow a cluster that its promotion would not stop.
+        is_other_cluster = request.cluster not in ("", own_id)
+        other_cluster = f"this is cluster {own_id}, and not the mirror's source {request.cluster[:64]}"
+        if is_other_cluster and not self._is_owner():
+            advice = "check the source's addresses, and give them to `keelfs mirror follow`"
+            raise AdminError(errno.EINVAL, "other-cluster", f"{other_cluster}; {advice}")
         if history.compare(self._txn, cursor.position) is not Standing.KNOWN:
             await self._read_barrier()  # this node may be behind
             standing = history.compare(self._txn, cursor.position)
@@ -129,6 +135,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             if request.after > self._txn.index_applied:
                 problem = f"the reader's record {request.after} is beyond the log of this cluster"
                 raise AdminError(errno.EBADMSG, "other-history", f"{problem}, which was restored or is a different cluster")
+        if is_other_cluster:
+            raise AdminError(errno.EBADMSG, "other-history", f"{other_cluster}, which was restored or recovered")
         async for piece in self._pieces(request.after, request.digest):
             batch = changelog_pb2.Batch(index_applied=self._txn.index_applied, now_ns=machine.last_time(self._txn))
             if piece is not None:

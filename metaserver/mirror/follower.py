@@ -190,6 +190,7 @@ class Follower:
         initial_certificates = certificates(self._tls)
         async with connected(address, self._tls) as channel:
             request = changelog_pb2.FollowRequest(after=position.index, digest=position.digest, is_mirror=True)
+            request.cluster = position.cluster
             request.cursor = Cursors(self._txn, Cursor()).text(Cursor(history.position(self._txn)))
             until_s = self._clock() + FALLBACK_S if position.through else math.inf
             if address in position.through.split(","):

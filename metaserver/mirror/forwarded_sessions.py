@@ -26,7 +26,7 @@ from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.forwarded_session import AWAY, BACK, ForwardedSession, ending_of
-from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster, WrongCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -70,6 +70,7 @@ class ForwardedSessions:
         self._sessions = sessions
         self._interest = interest
         self._source = OtherCluster(position.source, resources.config.tls)
+        self._source_id, self._own_id = position.cluster, resources.cluster_id()
         self._is_direct = not position.through
         self._follower = follower
         self._reports = reports
@@ -210,17 +211,21 @@ class ForwardedSessions:
                 while True:
                     for node in sorted(self._source.source.split(","), key=lambda node: node != self._source.leader):
                         try:
-                            attachment = await self._source.attach(node, relayed, wait_like_a_mount)
+                            attachment = await self._source.attach(node, self._source_id, relayed, wait_like_a_mount)
                             if self._is_direct:
                                 self._follower.prefer(self._source.leader)
                             return attachment
                         except CallFailed as error:
                             reason = str(error)
+                        except WrongCluster as error:
+                            reason = str(error)
+                            if error.cluster != self._own_id:  # a name that is meant for the source's site can lead back here
+                                self._allow_only_reads(attach, position, reason)
+                                return None
                         except Disconnected as ended:
                             reason = str(ended)
                             if ended.end is not None and ended.end.reason == MIRROR_DIVERGED.reason:
-                                _log.warning("a mount can only read", client=attach.client, reason=reason)
-                                self._refused_position = position
+                                self._allow_only_reads(attach, position, reason)
                                 return None
                             if ended.end is not None and ended.end.code != End.UNAVAILABLE:
                                 raise AttachRefused(ending_of(ended)) from ended
@@ -229,3 +234,8 @@ class ForwardedSessions:
         except TimeoutError:
             _log.warning("cannot open a session at the source for a mount", client=attach.client, reason=reason)
         return None
+
+    def _allow_only_reads(self, attach: meta_pb2.Attach, position: history.Position, reason: str) -> None:
+        """Note that the source will not accept this mirror's mounts, so that their changes fail instead of waiting."""
+        _log.warning("a mount can only read", client=attach.client, reason=reason)
+        self._refused_position = position

@@ -76,6 +76,14 @@ class CallFailed(MetaserverError):
         self.errno = int(errno_text) if errno_text.isdecimal() else 0
 
 
+class WrongCluster(MetaserverError):
+    """The node at an address belongs to the cluster `cluster`, which is not the expected one."""
+
+    def __init__(self, node: str, cluster: str) -> None:
+        super().__init__(f"{node} belongs to another cluster, {cluster[:64]}")
+        self.cluster = cluster
+
+
 @contextlib.asynccontextmanager
 async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.aio.Channel]:
     """A channel to one node of another cluster. Its calls raise CallFailed."""
@@ -230,17 +238,20 @@ class OtherCluster:
             raise CallFailed(error) from error
 
     async def attach(
-        self, node: str, attach: meta_pb2.Attach, on_connected: Callable[[], None] = lambda: None
+        self, node: str, cluster: str, attach: meta_pb2.Attach, on_connected: Callable[[], None] = lambda: None
     ) -> tuple[ClientStream, meta_pb2.Attached]:
         """Ask `node` for the leader, and attach a session there. If the leader is unreachable, use a follower's tunnel.
 
-        `on_connected` is called before the attach is sent. Raises CallFailed, Disconnected, TimeoutError.
+        The node must belong to `cluster`. `on_connected` is called before the attach is sent. Raises CallFailed, Disconnected,
+        TimeoutError, WrongCluster.
         """
         admin = admin_pb2_grpc.AdminStub(self._channel_to(node))
         try:
             members = await admin.Members(admin_pb2.MembersRequest(), timeout=_NODE_S)
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
+        if members.cluster_id != cluster:
+            raise WrongCluster(node, members.cluster_id)
         leader = next((member for member in members.members if member.name == members.leader), None)
         if leader is None:
             raise Disconnected(cause=ConnectionError(f"{node} knows no leader"))

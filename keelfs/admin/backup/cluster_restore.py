@@ -199,7 +199,7 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
         for group, replay in replays.items():
             _check_data(replay, data[group], progress, report)
         if any(first.store.scan(keys.MIRRORED_BY)):
-            report.remarks.append("a restored cluster needs new mirrors; rebuild each, even if it reports no problem")
+            report.remarks.append("the mirrors cannot follow a restored cluster; rebuild each, as its `keelfs status` says")
     for group in further.left_out:
         keep_end(archive, group)
         report.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")

@@ -30,7 +30,7 @@ def skew_problems(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
             name,
             f"the clock of {name or 'the server'} is {age_text(round(abs(skew_s)))} "
             f"{'ahead of' if skew_s > 0 else 'behind'} {reference}",
-            "set it with `timedatectl set-ntp true`",
+            "set it with `timedatectl set-ntp true` on its machine",
         )
         for name in sorted(ahead_s)
         if abs(skew_s := ahead_s[name] - reference_s) > SKEW_MAX_S

@@ -135,6 +135,24 @@ def test_a_rebuilt_mirror_replaces_its_predecessors_and_its_ticket_works_once(
 
 
 @pytest.mark.full
+def test_a_mirror_refuses_a_source_that_was_restored_without_a_loss(two: Sites) -> None:
+    """It could neither switch over with that cluster nor fence it, because it knows its source by the former ID."""
+    east, west = two
+    west.start()
+    await_copy(west)
+    with east.admin() as client:
+        west.stop()
+        client.flush_backups(whole_log=True)
+    east.lose_disks()
+    east.take_ticket()
+    east.start()
+    west.start()
+    with west.admin() as client:
+        wait_for(lambda: client.mirror_status().needs_copy, "the refusal")
+        assert "which was restored or recovered" in client.mirror_status().trouble
+
+
+@pytest.mark.full
 def test_a_new_mirror_never_starts_a_cluster_of_its_own_or_takes_a_used_store(two: Sites) -> None:
     east, west = two
     (west.home / "objects/of-somebody-else").touch()

@@ -259,4 +259,4 @@ async def test_a_restore_says_that_mirrors_must_be_rebuilt(bucket: Bucket, tmp_p
     async with bucket.served(tmp_path / "lost") as site:
         await site.server.leader_state.writes.call(NoteMirror("west", "127.0.0.1:1", 1, 1))
         await flush(site)
-    assert "rebuild each, even if it reports no problem" in str((await bucket.restore(tmp_path / "data")).remarks)
+    assert "rebuild each, as its `keelfs status` says" in str((await bucket.restore(tmp_path / "data")).remarks)

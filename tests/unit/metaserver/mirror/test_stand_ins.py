@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.api.client import Client
 from keelfs.api.file_handle import FileHandle
 from tests.kit.servers.mirrored import create_mirror_data, equal, promote
@@ -52,3 +53,15 @@ async def test_the_changes_of_a_client_that_starts_during_an_outage_wait(tmp_pat
         await store(await creating, 0, b"weights")
         await store(await opening, 6, b", after")
         assert await log.read(0, 100) == b"before, after"
+
+
+async def test_a_mirror_whose_source_address_leads_to_itself_waits_and_reports_no_loss(tmp_path):
+    """On Kubernetes, the name of a Service in the source's cluster names another one in the mirror's."""
+    listen, admin = (f"127.0.0.1:{port}" for port in free_ports(2, 2))
+    async with serving(tmp_path / "home") as source:
+        create_mirror_data(source, tmp_path / "away", address=admin)
+    async with serving(tmp_path / "away", volume=False, listen=listen, admin=admin) as copy:
+        follower = copy.server.leader_state.follower
+        await until(lambda: "not the mirror's source" in follower.source_report.trouble)
+        assert not follower.source_report.needs_copy
+        assert (await copy.peer()).attached.stand_in
