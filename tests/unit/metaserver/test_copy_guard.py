@@ -13,6 +13,7 @@ import typer
 
 from keelfs.admin.doctor.probes import machine
 from keelfs.admin.doctor.scope import DataDirectory
+from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.exit_codes import FsckExitCode, ServerExitCode
 from keelfs.cli.commands.csi import meta
 from keelfs.cli.commands.fsck import fsck
@@ -108,7 +109,10 @@ async def test_a_pod_with_a_copied_data_directory_waits_for_confirmation_before_
     monkeypatch.setattr(membership, "prepare", lambda data, *_: "too early" if copy_guard.is_copy(data) else "prepared")
     guard = tmp_path / copy_guard.FILE_NAME
     guard.write_text("1 1\n")
-    joining = asyncio.create_task(asyncio.to_thread(meta.join, "keelfs-meta-1", *[tmp_path] * 6, namespace="storage"))
+    monkeypatch.setattr(membership, "settings_of", lambda pod, *_: NodeSettings(pod, "", "", ""))
+    (values := tmp_path / "values.json").write_text("{}")
+    paths = (*[tmp_path] * 5, values, tmp_path / "sites", tmp_path / "name", tmp_path / "key")
+    joining = asyncio.create_task(asyncio.to_thread(meta.join, "keelfs-meta-1", *paths, namespace="storage"))
     try:
         await until(lambda: messages, "the pod to say what it waits for")
     finally:

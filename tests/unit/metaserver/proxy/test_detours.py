@@ -238,6 +238,6 @@ async def test_a_mirror_forwards_a_session_despite_a_fault_of_the_leaders_port(s
     attach.on_behalf.identity, attach.on_behalf.address = "admin", "127.0.0.1"
     attach.on_behalf.grant_json = json.dumps({"name": "admin", "role": "mount", "volume": site.volume})
     async with contextlib.aclosing(other_cluster.OtherCluster(node.admin, node.server.config.tls)) as source:
-        stream, attached = await asyncio.wait_for(source.attach(node.admin, attach), DEADLINE_S)
+        stream, attached = await asyncio.wait_for(source.attach(node.admin, node.server.cluster_id, attach), DEADLINE_S)
         stream.abort()
     assert attached.session
