@@ -23,6 +23,7 @@ def test_the_examples_in_the_ecosystem_guide_work_with_the_real_libraries(team):
 
 
 def test_the_url_benchmark_runs(home):
+    home.chmod(0o755)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--scale=0.02", "--turns=1"]
     process = subprocess.run([PYTHON, "-m", "bench.urls", *options], cwd=ROOT, capture_output=True, text=True, check=False)

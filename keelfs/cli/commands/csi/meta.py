@@ -89,7 +89,8 @@ def join(
         waiting = f"{pod} waits"
         try:
             node = membership.settings_of(pod, namespace, certs, site.host(addresses.number_of(pod)))
-            waiting = f"{pod} has an empty disk, and waits" + ("" if first else " until a majority of the pods lets it join")
+            waiting = f"{pod} has an empty disk, and waits until a majority of the other pods lets it join"
+            waiting += ", or it can start a cluster" if first else ""
             say(membership.prepare(data, node, addresses.any_admin(namespace), admin, first))
             name_file.write_text(node.name)
             return
