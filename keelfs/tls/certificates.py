@@ -21,7 +21,7 @@ import os
 import secrets
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -299,6 +299,11 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
+
+
+def missing_hosts(hosts: Iterable[str], named: Collection[str]) -> list[str]:
+    """Return the hosts that are not among a certificate's, however an address is spelled. Raises CertificateError."""
+    return [host for host in hosts if str(_general_name(host).value) not in named]
 
 
 def _general_name(host: str) -> x509.GeneralName:

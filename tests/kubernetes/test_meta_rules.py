@@ -213,6 +213,16 @@ def test_a_pod_gives_out_a_host_only_if_its_certificate_names_it(tmp_path: Path)
         membership.settings_of("keelfs-meta-2", "storage", tmp_path, "other.example.org")
 
 
+@pytest.mark.parametrize("host", ["2001:DB8::1", "2001:db8:0:0:0:0:0:1", "2001:0db8::0001"])
+def test_an_address_matches_the_certificate_in_any_spelling(tmp_path: Path, host: str) -> None:
+    """The spellings are from RFC 5952, section 2. A certificate has only the bytes of an address."""
+    files = issue(EAST, {}, NOW_S)["keelfs-meta"]
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    assert not issuing.missing_hosts(files["keelfs-meta-2.crt"], [host])
+    assert membership.settings_of("keelfs-meta-2", "storage", tmp_path, host).client_address == f"[{host}]:7420"
+
+
 @pytest.fixture
 def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
     """A function that prepares tmp_path/node for the first pod, while no other pod answers."""

@@ -174,8 +174,7 @@ def _require_hosts(spec: WantedSecrets, files: Mapping[str, str], advice: str) -
 
 def missing_hosts(pem: str, hosts: Sequence[str]) -> list[str]:
     """Return the hosts that a certificate does not name."""
-    named = _names(pem)[0]
-    return [host for host in hosts if host not in named]
+    return certificates.missing_hosts(hosts, _names(pem)[0])
 
 
 def _names(pem: str) -> tuple[tuple[str, ...], tuple[str, ...]]:

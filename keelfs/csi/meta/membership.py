@@ -50,7 +50,7 @@ def settings_of(pod: str, namespace: str, certs: Path, site_host: str = "") -> N
     """
     ca, cert, key = (certs / name for name in ("ca.crt", f"{pod}.crt", f"{pod}.key"))
     certificate = certificates.describe(cert)
-    if site_host and site_host not in certificate.hosts:
+    if site_host and certificates.missing_hosts([site_host], certificate.hosts):
         raise ClientError(
             f"its certificate does not name {site_host} yet. That takes a minute or two, unless the Job keelfs-setup fails"
         )
