@@ -5161,23 +5161,23 @@ class BusyDirectory(_message.Message):
 
     INO_FIELD_NUMBER: _builtins.int
     ATTR_FIELD_NUMBER: _builtins.int
-    AGO_S_FIELD_NUMBER: _builtins.int
+    IS_EARLIER_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     """The directory."""
     attr: _builtins.bytes
     """Its present attributes. The client takes only the times, and shows them for at most BUSY_TIMES_S (lease_times.py)."""
-    ago_s: _builtins.float
-    """The seconds since another session has last changed a name in it."""
+    is_earlier: _builtins.bool
+    """Other sessions last changed its names before the client's latest requests arrived."""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
         attr: _builtins.bytes = ...,
-        ago_s: _builtins.float = ...,
+        is_earlier: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_s", b"ago_s", "attr", b"attr", "ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "ino", b"ino", "is_earlier", b"is_earlier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

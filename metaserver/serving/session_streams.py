@@ -314,7 +314,8 @@ class SessionStreams:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""
         if frame.released:
             self._tables.open_files.release(session.id, frame.released)
-        requests = frame.requests[:]
+        if requests := frame.requests[:]:
+            stream.requests_arrived_s = arrived_s
         if self._activity is not None:
             self._activity.sample_requests(stream, requests, arrived_s)
         self._role.route(session, stream, frame, requests)

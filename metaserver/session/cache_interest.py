@@ -179,7 +179,7 @@ class CacheInterest:
         if inode.ino in self._last_changes and self._leaves_times_unwatched(stream, inode):
             self._table.watch_inode(stream.bit, inode.ino, partial=True)
             changed_s = self._last_changes[inode.ino].last_by_others_s(stream.session)
-            stream.notify_busy(inode, self._acknowledgements.clock() - changed_s)
+            stream.notify_busy(inode, is_earlier=changed_s < stream.requests_arrived_s)
         else:
             self._watch_inode(stream, inode.ino, inode.parent)
 

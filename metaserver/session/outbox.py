@@ -115,12 +115,12 @@ class Outbox:
         invalidation.name = name
         self._on_invalidation_queued()
 
-    def notify_busy(self, directory: Inode, ago_s: float = 0.0) -> None:
+    def notify_busy(self, directory: Inode, *, is_earlier: bool = False) -> None:
         """Queue BusyDirectory. It needs no acknowledgement, but must be sent at once, because the times in it age."""
         busy = self.frame.notifications.add().busy_directory
         busy.ino = directory.ino
         busy.attr = wire.encode_attr(directory)
-        busy.ago_s = ago_s
+        busy.is_earlier = is_earlier
         self.wake()
 
     def notify_watch_ended(self, ino: int, entries: bool) -> None:

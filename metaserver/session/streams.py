@@ -113,6 +113,7 @@ class Stream(Outbox):
         self.withdrawn: frozenset[int] = frozenset()  # the IDs of requests that must not be executed any more
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
+        self.requests_arrived_s = 0.0  # when the latest frame with requests arrived
         self.rests = False  # the client is idle: it has stopped renewing its lease, but still acknowledges
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.lagging_times = False  # the client understands BusyDirectory

@@ -92,7 +92,6 @@ class HeldDirectories:
         self._idle_check = Alarm(self._return_idle)
         self._stream: object | None = object()  # identifies the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
-        self._remote_since_s = 0.0  # since when there have been such changes without a break
         self._renewals: set[_Answer] = set()  # unanswered renewals of quota reservations
         # For each request for a lease or for entries that is in flight: the inodes whose records in the answer may be stale. A
         # change in `_remote` adds its inodes here when it finishes.
@@ -214,8 +213,6 @@ class HeldDirectories:
 
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
         """Track a change that the service decides. Its answer may grant a lease, or make a lease outdated."""
-        if not self._remote:
-            self._remote_since_s = answer.get_loop().time()
         self._remote[answer] = named
         answer.add_done_callback(partial(self._on_remote_answer, kind, answer.get_loop().time(), self._unwatched.tick))
 
@@ -284,8 +281,7 @@ class HeldDirectories:
         if changed := changed or notification.busy_directory.ino:
             if notification.HasField("inval_entry") or self.demand.has_changed(changed):
                 self.demand.changed_elsewhere(changed)
-            changed_s = asyncio.get_running_loop().time() - notification.busy_directory.ago_s
-            self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote) and self._remote_since_s <= changed_s)
+            self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote) and not notification.busy_directory.is_earlier)
         elif notification.HasField("recall"):
             # Let the answers' callbacks run first. The same frame may grant the lease, and a recall that ran before the
             # lease was loaded would be ignored.

@@ -141,15 +141,15 @@ async def test_after_one_overlapping_change_every_notification_counts_as_content
     assert bool(mount_rotation.directory) == has_overlapped
 
 
-@pytest.mark.parametrize(("ago_s", "overlaps"), [(0.0, True), (DEADLINE_S, False)])
+@pytest.mark.parametrize(("is_earlier", "overlaps"), [(False, True), (True, False)])
 async def test_a_change_in_a_busy_directory_overlaps_only_with_changes_that_were_in_flight(
-    both: Scene, monkeypatch: pytest.MonkeyPatch, ago_s: float, overlaps: bool
+    both: Scene, monkeypatch: pytest.MonkeyPatch, is_earlier: bool, overlaps: bool
 ) -> None:
     """BusyDirectory comes with the mount's own answers, also if two mounts only take turns."""
     held, noted = both.one.meta.router.held, []
     held.follow(answer := asyncio.get_running_loop().create_future(), "create", [])
     with monkeypatch.context() as patch:
         patch.setattr(held.rotation, "changed_elsewhere", lambda ino, overlaps: noted.append(overlaps))
-        held.notified(pb.Notification(busy_directory=pb.BusyDirectory(ino=5, ago_s=ago_s)))
+        held.notified(pb.Notification(busy_directory=pb.BusyDirectory(ino=5, is_earlier=is_earlier)))
     answer.cancel()
     assert noted == [overlaps]
