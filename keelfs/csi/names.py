@@ -8,6 +8,7 @@ DRIVER: Final = "csi.keelfs.io"
 NAMESPACE: Final = "keelfs"  # of the driver and its mount pods, by default
 PREFIX: Final = "keelfs.io/"  # of our labels, annotations and finalizers
 PROBLEM: Final = f"{PREFIX}Problem"  # the type of a claim's condition; its message says what to do
+ABANDON: Final = f"{PREFIX}abandon"  # a node's annotation: the IDs of the mounts whose unsynced changes may be discarded
 
 #: Kubernetes reserves the parameters and volume attributes that begin with these.
 CSI_PREFIX: Final = "csi.storage.k8s.io/"

@@ -27,8 +27,7 @@ class Times:
     stage_s: float = 45.0  # how long a call waits for a mount pod; the kubelet times out after 120 s
     unstage_s: float = 20.0  # how long a call waits for data to be stored; the mount then continues in the background
     unclaimed_s: float = 300.0  # how long a volume whose staging failed waits for a retry before it is released
-    abandon_s: float = 300.0  # how long a teardown waits for a mount pod to store the remaining data
-    report_s: float = 30.0  # how long a problem lasts before the application pods get an event
+    report_s: float = 30.0  # how long a problem lasts before it gets an event
     usage_s: float = 10.0  # the timeout for reading a mount's usage, and how long the result is cached
     settings_s: float = 2.0  # between checks of the settings file
     maintenance_s: float = 3600.0  # between renewals of tokens, and searches for leftovers

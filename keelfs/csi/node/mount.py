@@ -27,7 +27,9 @@ from keelfs.base import mount_table
 from keelfs.base.errors import ClientError, abridged
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.process_ids import boot_id
 from keelfs.csi.mount_options import CsiMountOptions
+from keelfs.csi.names import ABANDON
 from keelfs.csi.node import caches, child, mount_pod
 from keelfs.csi.node.child_calls import ChildCall
 from keelfs.csi.node.credentials import Credentials
@@ -38,7 +40,8 @@ from keelfs.csi.node.removed_sessions import end_sessions
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.csi.parameters import in_snapshot
 from keelfs.fuseclient.kernel import mount as kernel_mount
-from keelfs.fuseclient.takeover.status import HolderState
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,6 +73,7 @@ class NodeMount:
         self.mountpoint = str(home / "mnt")
         self.credentials = Credentials.load(host.key_dir / home.name)
         self.spare_fetch_attempted = asyncio.Event()
+        self.is_ending = False  # its files are being removed
         self._host = host
         self._key_dir = host.volume_key_dir(home.name)
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
@@ -78,9 +82,11 @@ class NodeMount:
         self._mounted = mount_table.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # the previous plugin process may have died while rebinding
         self._desired_pod: tuple[object, Json, str] | None = None
+        self._lacks_cache = False
         self._probe: ChildCall | None = None
         self._error = ""
-        self._served_s = self._used_s = time.monotonic()  # when the mount last served, and when it last had a volume
+        self._watched_s = time.monotonic()  # when the mount last had a volume, or its teardown was last checked
+        self._is_abandoned = False
         self._reports_due_s: dict[str, float] = {}
 
     def save(self) -> None:
@@ -90,7 +96,7 @@ class NodeMount:
         """Save new credentials, and hand them to the mount pod. Raises ClientError and OSError."""
         credentials.save(self._host.key_dir / self.home.name)
         self.credentials = credentials
-        if self._mounted:
+        if self._mounted or self.record.served:
             credentials.write_for_pod(self._state, self._key_dir, self._host, self.record)
 
     async def adopt(self, offered: Credentials) -> None:
@@ -103,7 +109,7 @@ class NodeMount:
                 )
                 raise ClientError(message)
             await offered.terms(host, record)
-            if record.volumes:
+            if not self.is_ending:
                 self.set_credentials(offered)
 
     @property
@@ -187,7 +193,7 @@ class NodeMount:
                     _log.exception("cannot maintain a mount", mount=self.home.name)
                     pause_s = _AFTER_ERROR_S
                 try:
-                    await self._report_problems()
+                    await (self._report_problems() if self.record.volumes else self._watch_teardown())
                 except Exception:  # Keep this task alive. Otherwise the mount would be removed as a leftover.
                     _log.exception("cannot report the problem of a mount", mount=self.home.name)
                 await asyncio.sleep(pause_s)
@@ -205,7 +211,6 @@ class NodeMount:
             self._note_serving()
         if not self.record.volumes:
             return await self._tear_down()
-        self._used_s = time.monotonic()
         if self._mounted is None or await self._is_dead():
             await self._mount()
         if self._must_rebind and self.is_serving:
@@ -214,7 +219,6 @@ class NodeMount:
         return False
 
     def _note_serving(self) -> None:
-        self._served_s = time.monotonic()
         if not self.record.served and self._mounted is not None:
             self.record.served = True
             self.save()
@@ -235,7 +239,7 @@ class NodeMount:
 
     async def _mount(self) -> None:
         record, credentials = self.record, self._require_credentials()
-        self._mounted, record.served = None, False
+        self._mounted, record.served, record.boot = None, False, boot_id()
         self.save()
         self._state.drop_spare()
         if mount_table.mounted_at(self.mountpoint):  # a first mount skips the child process
@@ -274,10 +278,14 @@ class NodeMount:
         host, secret = self._host, self._require_credentials().secret
         if host.labels is None:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
-        inputs = host.settings, secret
+        # A cache directory that is no longer allowed must not keep a crashed mount from getting its next pod.
+        may_drop_cache = self._lacks_cache or (self.record.served and not self.is_serving)
+        settings = host.settings.for_mount(self.record.settings, may_drop_cache=may_drop_cache)
+        self._lacks_cache = settings.cache == "none"
+        inputs = host.settings, settings, secret
         if self._desired_pod is None or self._desired_pod[0] != inputs:
-            pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path)
-            caches.prepare(host.settings.for_mount(self.record.settings), self.record)
+            pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path, settings)
+            caches.prepare(settings, self.record)
             self._desired_pod = inputs, pod, mount_pod.digest_of(pod, secret)
         previous_failure = self._pods.failure
         await self._pods.reconcile(*self._desired_pod[1:])
@@ -293,30 +301,25 @@ class NodeMount:
     async def _tear_down(self) -> bool:
         """Take one step of the teardown, and return whether it is complete.
 
-        The mount is unmounted while a pod serves it, and is removed once that pod has stored all data.
+        The mount is unmounted while a pod serves it, and is removed once a pod has stored all data. There is no time limit:
+        only an administrator can give that data up.
         """
         has_holder, status = self._state.has_holder(), self._state.status()
-        # Wait for room on the node only as long as the token lasts. It is no longer renewed, and no pod can store anything once
-        # it has expired.
-        awaits_capacity = (
-            self._pods.has_failure(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
-        )
-        if (has_holder and status.state is HolderState.SERVING) or awaits_capacity:
-            self._served_s = time.monotonic()
-        is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
-        may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
-        if not may_hold_data:
-            self._state.drop_spare()
-        if self._mounted is not None and (self.is_serving or not may_hold_data):
-            await ChildCall(child.remove, self.mountpoint).result()
-            self._mounted = None
-        if may_hold_data and (has_holder or status.state is not HolderState.ENDED):
-            if not has_holder:
+        if self._awaits_pod(has_holder, status):
+            if not has_holder and not self._state.has_spare:
+                await self._offer_closed_connection()
+            if self.is_serving:
+                await ChildCall(child.remove, self.mountpoint).result()
+                self._mounted = None
+            elif not has_holder or status.state is HolderState.FAILED:
                 await self._reconcile_pod()
             return False
+        self.is_ending = True
+        self._state.drop_spare()
         is_stored = status.state is HolderState.ENDED and not status.error
         if self.record.served and not is_stored and not self._is_read_only():
-            await self._report_loss(self.problem() if is_overdue or status.error else "the mount pod was lost")
+            cause = self.problem() if status.error else "the mount pod was lost"
+            await self._report_loss("an administrator has given them up" if self._is_abandoned else cause)
         await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.delete_all()
         if self.credentials is not None:
@@ -327,19 +330,68 @@ class NodeMount:
         await remove_tree(self.home)
         return True
 
+    def _awaits_pod(self, has_holder: bool, status: HolderStatus) -> bool:
+        """Whether a pod is still ending the mount, or another one can store changes that the takeover records may have."""
+        if not self.record.served or self._is_abandoned:
+            return False
+        if self._is_read_only():
+            return has_holder and status.state is HolderState.SERVING
+        # Takeover records are never synced, so a reboot may have kept any part of them.
+        has_records = status.state is not HolderState.ENDED and self.record.boot == boot_id()
+        return has_holder or (has_records and self.credentials is not None)
+
+    async def _offer_closed_connection(self) -> None:
+        """Replace a lost FUSE descriptor by that of an unmounted mount. With it, a pod stores its records and exits."""
+        self._mounted = None
+        await ChildCall(child.remove, self.mountpoint).result()
+        os.mkdir(self.mountpoint)
+        fd = kernel_mount.mount(self.mountpoint).fd
+        try:
+            await ChildCall(child.remove, self.mountpoint).result()
+            if not descriptors.is_disconnected(fd):  # the pod would read INIT, and discard the records
+                raise ClientError(f"another process is using {self.mountpoint}")
+        except BaseException:
+            os.close(fd)
+            raise
+        self._state.keep_spare(fd)
+
     def _is_read_only(self) -> bool:
         return "ro" in self.record.options or in_snapshot(self.record.path)
 
     async def _report_loss(self, cause: str) -> None:
         """Log that unsynced changes may be lost, and post an event on the node, because the application pods are gone."""
-        message = (
-            f"unsynced changes in {self.record.volume}/{self.record.path} may be lost; check its newest files. Cause: {cause}"
-        )
+        message = f"unsynced changes in {self._place} may be lost; check its newest files. Cause: {cause}"
         _log.error(message, mount=self.home.name)
         await self._host.cluster.warn_node("MountAbandoned", message)
 
+    @property
+    def _place(self) -> str:
+        return f"{self.record.volume}/{self.record.path}"
+
+    async def _watch_teardown(self) -> None:
+        """Post an event on the node while a teardown waits, and find out whether an administrator has given it up."""
+        host, now_s = self._host, time.monotonic()
+        if self.is_ending or not self.record.served or now_s < self._watched_s + host.times.report_s:
+            return
+        self._watched_s = now_s
+        if now_s >= self._reports_due_s.setdefault("MountWaiting", now_s):
+            self._reports_due_s["MountWaiting"] = now_s + 20 * host.times.report_s
+            cause = self.problem()
+            if self._state.has_holder() and self._state.status().state is HolderState.SERVING:
+                cause = f"the mount pod is still storing them; see kubectl logs {self.record.pod} -n {host.cluster.namespace}"
+            message = (
+                f"unsynced changes in {self._place} wait on this node, and a reboot would lose them. To discard them, run: "
+                f"kubectl annotate --overwrite node {host.name} {ABANDON}={self.home.name}. Cause: {cause}"
+            )
+            _log.warning(message, mount=self.home.name)
+            await host.cluster.warn_node("MountWaiting", message)
+        with contextlib.suppress(ClientError):
+            node_annotations = (await host.cluster.node()).get("annotations", {})
+            self._is_abandoned = self.home.name in node_annotations.get(ABANDON, "").split(",")
+
     async def _report_problems(self) -> None:
         """Post events about persistent problems on the application pods."""
+        self._watched_s = time.monotonic()
         problem = self.problem()
         upgrade_problem = "" if problem else self._error or self._pods.message
         messages = {

@@ -68,9 +68,8 @@ _REMEDIES: Final = {
 }
 
 
-def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, state: Path) -> Json:
+def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, state: Path, settings: MountSettings) -> Json:
     """Return the manifest of a mount pod, without a name. `state` is the state directory on the node. Raises ClientError."""
-    settings = host.settings.for_mount(record.settings)
     volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
     annotations = {MOUNT_VOLUME: record.volume, MOUNT_PATH: record.path, MOUNT_HANDLE: record.handle}
     annotations[MOUNT_SHARING] = record.settings.get("mountSharing", "claim")

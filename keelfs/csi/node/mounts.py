@@ -128,13 +128,14 @@ class Mounts:
 
         CSI calls do not name the Secret, so it is found through a target path, which ends with PERSISTENT_VOLUME/mount.
         """
-        target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
-        if mount.record.key not in self._secret_names and target is not None:
-            self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
-        return self._secret_names.get(mount.record.key)
+        record = mount.record
+        target = next((target for staged in record.volumes.values() for target in staged.targets), record.last_target)
+        if record.key not in self._secret_names and target:
+            self._secret_names[record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
+        return self._secret_names.get(record.key)
 
     async def _renew(self, mount: NodeMount, secret_error: str) -> None:
-        if mount.credentials is None or not mount.record.volumes:
+        if mount.credentials is None or mount.is_ending:
             return
         mount.set_credentials(mount.credentials)
         expires_s = mount.credentials.expires_s(self._host, mount.record)

@@ -50,6 +50,8 @@ class NodeMountRecord(BaseModel):
     squashed: bool = False
     volumes: dict[str, StagedVolume] = {}  # by volume ID. Without any, the mount is torn down
     served: bool = False  # the mount has served requests, so it may hold unsaved data
+    boot: str = ""  # the kernel's boot ID when it was mounted
+    last_target: str = ""  # leads to the mount's Secret even after its last application pod
     pod: str = ""  # the mount pod that should serve this mount
     pod_uid: str = ""
     pod_digest: str = ""

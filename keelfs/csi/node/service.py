@@ -172,7 +172,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         mount, staged = self._admit(request, path, mode, target)
         if mount.is_bound(path):
             return
-        staged.targets[path] = target
+        staged.targets[path], mount.record.last_target = target, path
         self._binding.add(path)
         try:
             mount.save()

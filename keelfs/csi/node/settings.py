@@ -54,14 +54,19 @@ class PluginSettings(_Layer):
             update={"rules": tuple(rule for rule in settings.rules if rule.node_labels.items() <= labels.items())}
         )
 
-    def for_mount(self, class_settings: Mapping[str, str]) -> MountSettings:
-        """Merge the plugin's, the class's and the rules' settings for a mount. Raises ClientError."""
+    def for_mount(self, class_settings: Mapping[str, str], *, may_drop_cache: bool = False) -> MountSettings:
+        """Merge the plugin's, the class's and the rules' settings for a mount. Raises ClientError.
+
+        With `may_drop_cache`, a cache directory that is not allowed is left out instead of refused.
+        """
         layers = (self.parameters, class_settings, *(rule.parameters for rule in self.rules))
         settings = MountSettings.parse({key: value for layer in layers for key, value in layer.items() if value})
         kind, _, directory = settings.cache.partition(":")
         if kind == "hostPath" and directory not in self.cache_dirs:
-            message = f"{directory} is not allowed as a cache; add it to the chart's value mount.cacheDirs"
-            raise ClientError(message, exit_code=ExitCode.USAGE)
+            if not may_drop_cache:
+                message = f"{directory} is not allowed as a cache; add it to the chart's value mount.cacheDirs"
+                raise ClientError(message, exit_code=ExitCode.USAGE)
+            settings = settings.model_copy(update={"cache": "none"})
         if not settings.mount_image:
             raise ClientError("the node settings name no mountImage; add one", exit_code=ExitCode.USAGE)
         return settings

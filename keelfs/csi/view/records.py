@@ -317,9 +317,9 @@ def node_with_driver(csi_node: Json) -> str | None:
 
 
 class WarningEvent(NamedTuple):
-    """A warning about a pod or a claim."""
+    """A warning about a pod, a claim, or a mount of a node."""
 
-    about: str  # the UID of the pod or claim
+    about: str  # the UID of the pod or claim, or the name of the node
     kind: str
     namespace: str
     name: str
@@ -331,10 +331,11 @@ class WarningEvent(NamedTuple):
     @classmethod
     def of(cls, event: Json) -> WarningEvent | None:
         about, series = event["involvedObject"], event.get("series") or {}
-        if (
-            about.get("kind") not in ("Pod", "PersistentVolumeClaim")
-            or about.get("namespace") != event["metadata"]["namespace"]
-        ):
+        if about.get("kind") == "Node" and event.get("reason") in ("MountWaiting", "MountAbandoned"):
+            about = about | {"namespace": "default"}  # where the events of nodes are
+        elif about.get("kind") not in ("Pod", "PersistentVolumeClaim"):
+            return None
+        if about.get("namespace") != event["metadata"]["namespace"]:
             return None
         last = series.get("lastObservedTime") or event.get("lastTimestamp") or event["metadata"]["creationTimestamp"]
         return cls(

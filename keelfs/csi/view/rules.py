@@ -516,13 +516,32 @@ RULES: Final = (
     ),
 )
 
+#: The problems of mounts whose application pods have ended. They apply to the case of a node.
+NODE_RULES: Final = (
+    ProblemRule(
+        "abandoned",
+        "warn",
+        "A mount has ended without storing all changes",
+        "Check the newest files in the directory that the message names.",
+        _event("MountAbandoned"),
+    ),
+    ProblemRule(
+        "waiting",
+        "warn",
+        "Unsynced changes had to wait on the node",
+        "Fix the cause in the message, and the driver stores them. Do not reboot or remove {node} while "
+        "`kubectl describe node {node}` gets new events `MountWaiting`. The message says how to discard the changes instead.",
+        _event("MountWaiting"),
+    ),
+)
 
-def diagnose(case: Case) -> Diagnosis | None:
+
+def diagnose(case: Case, rules: Sequence[ProblemRule] = RULES) -> Diagnosis | None:
     """Return the diagnosis of the first rule that matches, or None.
 
     Any problem of a mount pod whose predecessor is still running is reported only as a failed upgrade.
     """
-    for rule in RULES:
+    for rule in rules:
         if match := rule.evidence(case):
             evidence = match if isinstance(match, str) else ""
             return Diagnosis(_UPGRADE, evidence or rule.cause) if case.has_predecessor else Diagnosis(rule, evidence)

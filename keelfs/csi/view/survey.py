@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from keelfs.csi.parameters import in_snapshot
-from keelfs.csi.view.rules import RULES, Case, Diagnosis, diagnose
+from keelfs.csi.view.rules import NODE_RULES, RULES, Case, Diagnosis, diagnose
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -20,8 +20,8 @@ T = TypeVar("T")
 TABLES: Final = {"pods": "Pods", "claims": "Claims", "mounts": "Mount pods", "nodes": "Nodes", "events": "Events"}
 #: Problems of a pod itself that take precedence over those of its claims and mount pods.
 _OWN_FIRST: Final = ("node-down", "pod-stuck")
-_RANKS: Final = {rule.key: (rule.level != "down", position) for position, rule in enumerate(RULES)}
-_NO_PROBLEM: Final = (True, len(RULES))
+_RANKS: Final = {rule.key: (rule.level != "down", position) for position, rule in enumerate((*RULES, *NODE_RULES))}
+_NO_PROBLEM: Final = (True, len(_RANKS))
 
 
 class ClusterRecords(NamedTuple):
@@ -58,6 +58,8 @@ class Row(Generic[T]):
     @property
     def label(self) -> str:
         """The name shown to users. A mount pod is labeled by its claims."""
+        if self.table == "nodes":
+            return self.name
         if self.table != "mounts" or not self.claims:
             return f"{self.namespace}/{self.name}"
         more = f" and {len(self.claims) - 1} more" if len(self.claims) > 1 else ""
@@ -238,7 +240,7 @@ class Survey:
                 name=name,
                 node=name,
                 record=node,
-                problem=victims[name].problem if name in victims else None,
+                problem=victims[name].problem if name in victims else self._node_problem(name),
                 source=victims.get(name),
                 mounts=mounts.get(name, ()),
                 pods=counts[name],
@@ -246,6 +248,10 @@ class Survey:
             )
             for name, node in self._nodes.items()
         ]
+
+    def _node_problem(self, name: str) -> Diagnosis | None:
+        events = [event for event in self._events.get(name, ()) if event.kind == "Node"]
+        return diagnose(Case(self.now_s, events), NODE_RULES) if events else None
 
     def _events_of(self, subject: Pod | Claim, node: str) -> Sequence[WarningEvent]:
         events = self._events.get(subject.uid, ())

@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -14,9 +15,11 @@ from pathlib import Path
 import pytest
 from grpc import StatusCode
 
+from keelfs.client.session.session_files import opened_files
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.serving import Mode
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET
+from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.caller import Token
 from tests.kit.csi.controller_scene import capability
@@ -70,6 +73,77 @@ def test_an_open_file_survives_restarts_of_the_driver_and_the_mount_pod(scene: S
     scene.leave()
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
     assert "MountAbandoned" not in scene.events()
+
+
+def leave_unstored(scene: Scene) -> str:
+    """End the last application pod while no mount pod can run, and only the takeover records have the "b" of `a/log`.
+
+    The node plugin then restarts, as it does when its chart is corrected. Returns the session of the mount.
+    """
+    with contextlib.suppress(OSError), (scene.use() / "log").open("wb", buffering=0) as log:
+        log.write(b"a")
+        os.fsync(log.fileno())
+        [session] = [file.session for _, _, file in opened_files(scene.state())]
+        (scene.directory / "no-pods").touch()
+        log.write(b"b")
+        scene.kill_pods()
+        try:
+            scene.leave()
+            wait_for(lambda: "node MountWaiting" in scene.events() and "exceeded quota" in scene.events(), "the event")
+        finally:
+            scene.kill_driver()  # this aborts the connection, so that the file can be closed
+    assert "exceeded quota" in scene.events()
+    scene.start()
+    return str(session)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "expiry", "another writer"])
+def test_unsynced_changes_wait_until_a_mount_pod_can_store_them(cluster: Cluster, home: Path, meanwhile: str) -> None:
+    """They were once discarded after five minutes, and at once if the node plugin restarted."""
+    with staging(cluster, home, unstage_s=0.1) as scene:
+        session = leave_unstored(scene)
+        first = token(scene)
+        wait_for(lambda: token(scene).starts_s > first.starts_s, "a renewal of the token")
+        if meanwhile != "nothing":
+            cluster.keelfs("client", "evict", cluster.url, session)
+        if meanwhile == "another writer":
+            (scene.shared / "a/log").write_bytes(b"newer")
+        (home / "no-pods").unlink()
+        wait_for(lambda: not scene.leftovers(), "the end of the mount")
+        expected = [b"ab"] if meanwhile != "another writer" else [b"newer", b"nbwer"]
+        assert [path.read_bytes() for path in sorted(scene.shared.glob("a/**/*")) if path.is_file()] == expected
+        assert meanwhile == "another writer" or "MountAbandoned" not in scene.events()
+
+
+def test_an_administrator_can_give_up_the_changes_that_wait_on_a_node(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, unstage_s=0.1) as scene:
+        leave_unstored(scene)
+        key, mount = re.findall(r"kubectl annotate --overwrite node node1 (\S+)=(\w+)", scene.events())[0]
+        scene.write("node.json", {"uid": "1", "annotations": {key: mount}})
+        wait_for(lambda: "node MountAbandoned" in scene.events(), "the event")
+
+
+def test_damaged_takeover_records_of_an_unused_mount_are_reported(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, unstage_s=0.1) as scene:
+        leave_unstored(scene)
+        os.truncate(scene.state() / RECORDS_FILE, 0)
+        (home / "no-pods").unlink()
+        wait_for(lambda: not scene.leftovers(), "the end of the mount")
+        assert "node MountAbandoned" in scene.events()
+
+
+def test_a_crashed_mount_goes_on_without_a_cache_directory_that_was_removed(scene: Scene) -> None:
+    scene.kill_driver()
+    scene.configure(cacheDirs=[str(scene.directory)])
+    scene.start()
+    target = scene.use(given={"cache": f"hostPath:{scene.directory}"})
+    first = wait_for_one_pod(scene, "keelfs:1")
+    scene.configure()
+    wait_for(lambda: "p1 MountUpgradeFailed" in scene.events() and "mount.cacheDirs" in scene.events(), "the event")
+    scene.kill_pods()
+    wait_for_one_pod(scene, "keelfs:1", but=first)
+    (target / "log").write_bytes(b"a")
+    scene.leave()
 
 
 def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene) -> None:

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import ANY, AsyncMock, Mock
 
 import pytest
 
 from keelfs.base import mount_table
+from keelfs.base.process_ids import boot_id
 from keelfs.csi import api
+from keelfs.csi.names import ABANDON
 from keelfs.csi.node import mount as node_mount
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.host import Host, Times
-from keelfs.csi.node.mount_pod import Cause
-from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import NodeMountRecord
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.node.state_dir import StateDir
@@ -35,6 +36,10 @@ class FakeCluster:
     def __init__(self) -> None:
         self.by_name: dict[str, api.Json] = {"first": {"metadata": {"name": "first", "namespace": self.namespace}}}
         self.warn_node = AsyncMock()
+        self.annotations: dict[str, str] = {}
+
+    async def node(self) -> api.Json:
+        return {"annotations": self.annotations}
 
     async def delete_pod(self, name: str) -> None:
         self.by_name.pop(name, None)
@@ -83,21 +88,33 @@ async def test_a_pod_that_still_flushes_is_not_deleted_for_lack_of_a_spare_descr
     assert not cluster.by_name
 
 
-async def test_an_unused_mount_waits_for_node_capacity_only_until_its_token_expires(
-    mount: node_mount.NodeMount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+async def test_an_unused_mount_waits_for_a_pod_until_an_administrator_gives_it_up(
+    mount: node_mount.NodeMount, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now_s = time.monotonic() + host.times.token_s - 600
-    monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
+    """Its changes were once discarded after five minutes."""
+    days = itertools.count(time.monotonic(), 24 * 3600)
+    monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: next(days)))
+    monkeypatch.setattr(node_mount, "end_sessions", Mock())
     monkeypatch.setattr(StateDir, "has_spare", True)
-    monkeypatch.setattr(mount, "_reconcile_pod", keep_pod := AsyncMock())
-    monkeypatch.setattr(PodReconciler, "has_failure", lambda _, cause: cause is Cause.NO_CAPACITY)
+    monkeypatch.setattr(mount, "_reconcile_pod", keep_pod := AsyncMock(side_effect=[None, None, OSError("full"), *[None] * 999]))
+    monkeypatch.setattr(node_mount, "_AFTER_ERROR_S", 0)
+    mount.credentials, mount.record.boot = Mock(), boot_id()
+    cluster.annotations[ABANDON] = "another"
     running = asyncio.create_task(mount.run())
-    await until(lambda: keep_pod.called or running.done())
+    await until(lambda: keep_pod.call_count > 4 or running.done())
     assert list(cluster.by_name) == ["first"]
-    now_s += 601
+    cluster.warn_node.assert_awaited_with("MountWaiting", ANY)
+    assert f"kubectl annotate --overwrite node node1 {ABANDON}=id." in cluster.warn_node.await_args_list[0].args[1]
+    cluster.annotations[ABANDON] = "another,id"
     await until(running.done)
     assert not cluster.by_name
-    cluster.warn_node.assert_awaited_once()
+    cluster.warn_node.assert_awaited_with("MountAbandoned", ANY)
+
+
+async def test_takeover_records_from_before_a_reboot_are_not_stored(mount: node_mount.NodeMount, cluster: FakeCluster) -> None:
+    mount.credentials, mount.record.boot = Mock(), "earlier"
+    assert await mount._tear_down()
+    cluster.warn_node.assert_awaited_with("MountAbandoned", ANY)
 
 
 @pytest.mark.parametrize(
@@ -130,14 +147,16 @@ async def test_a_lost_read_only_mount_posts_no_event(
     mount: node_mount.NodeMount, cluster: FakeCluster, options: list[str], path: str
 ) -> None:
     mount.record.options, mount.record.path = options, path
+    mount.credentials, mount.record.boot = Mock(), boot_id()
     assert await mount._tear_down()
     cluster.warn_node.assert_not_awaited()
 
 
 async def test_a_node_mount_keeps_running_if_reporting_its_problem_fails(
-    mount: node_mount.NodeMount, monkeypatch: pytest.MonkeyPatch
+    mount: node_mount.NodeMount, cluster: FakeCluster
 ) -> None:
-    monkeypatch.setattr(mount, "warn", warn := AsyncMock(side_effect=RuntimeError))
+    warn = cluster.warn_node
+    warn.side_effect = [RuntimeError, *[None] * 999]
     with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
         running = asyncio.create_task(mount.run())
         await until(lambda: warn.called or running.done())

@@ -317,6 +317,16 @@ def test_a_refused_mount_option_is_diagnosed_as_a_wrong_setting(option):
     assert problem(survey(*starting(str(refusal.value)))) == "parameters"
 
 
+@pytest.mark.parametrize(("reason", "key"), [("MountWaiting", "waiting"), ("MountAbandoned", "abandoned")])
+def test_the_changes_of_pods_that_have_ended_are_reported_on_their_node(reason, key):
+    """Such a mount may have no pod at all, and the page once ignored the events of nodes."""
+    warning = event(pod("app"), reason, "in main/data", NOW) | {"involvedObject": {"kind": "Node", "name": "n0", "uid": "n0"}}
+    [finding] = survey(changed(warning, namespace="default")).findings("")
+    assert (finding.example.problem.rule.key, finding.example.problem.evidence) == (key, "in main/data")
+    assert finding.summary.endswith("(node n0).")
+    assert not survey(changed(warning, namespace="evil")).findings("")
+
+
 def test_unrelated_limits_and_placeholder_pods_cause_no_findings():
     others = [limit("claims/team/dat", "pv-other"), limit(None, ""), limit("", "", is_reached=False)]
     placeholder = pod("keelfs-placeholder-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
