@@ -127,7 +127,7 @@ class RecordedRequests:
         """Drop a request's records. Call this only after the reply, because until then the kernel could resend it."""
         if unique in self.copies:
             self._copied_bytes -= self._slots.size(self.copies[unique].slot)
-            self._slots.erase(self.copies.pop(unique).slot)  # it may have plain data of an attached, encrypted volume
+            self._slots.drop(self.copies.pop(unique).slot)
         slots = self.open.pop(unique, None)
         if slots:
             for slot in slots.values():

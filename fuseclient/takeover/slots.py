@@ -140,12 +140,6 @@ class Slots:
             self._map[slot] = 0
             self._free[self._sizes[(slot - _HEADER_BYTES) // _SLAB_BYTES]].append(slot)
 
-    def erase(self, slot: int) -> None:
-        """Drop a record, and overwrite its contents."""
-        self.drop(slot)
-        size = self.size(slot)
-        self._map[slot + _HEAD_AT : slot + _HEAD_AT + size] = bytes(size)
-
     def size(self, slot: int) -> int:
         """Return the bytes of a record's head and data."""
         return 0 if slot == MISSING else int(sum(_SLOT.unpack_from(self._map, slot + 1)[2:]))
@@ -200,8 +194,7 @@ class Section:
 
     def __init__(self, slots: Slots, number: int, records: Sequence[SlotRecord] = ()) -> None:
         self.number = number
-        self.put, self.drop, self.data = slots.put, slots.drop, slots.data
-        self.erase, self.size = slots.erase, slots.size
+        self.put, self.drop, self.data, self.size = slots.put, slots.drop, slots.data, slots.size
         last_order = records[-1].order if records else number << _ORDER_BITS
         self.next_order = itertools.count(last_order + 1).__next__
 

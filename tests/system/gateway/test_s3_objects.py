@@ -277,6 +277,18 @@ def test_a_listing_continues_past_a_full_page_of_hidden_names(s3: Any, folder: P
     assert keys_of(s3, bucket, PaginationConfig={"PageSize": 1}) == ["a.txt", "a/k", "a0", "empty/"]
 
 
+def test_the_quota_of_a_directory_bounds_unfinished_uploads(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
+    """Their parts are files without a name, which may take the unused budget of the trash, and then the quota."""
+    keys.cluster.keelfs("quota", "set", folder, "--bytes", "1MiB")
+    upload = {"Bucket": bucket, "Key": "new/large"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    for number in range(1, 4):
+        s3.upload_part(**upload, PartNumber=number, Body=bytes(600 << 10))
+    with refused("QuotaExceeded"):
+        s3.upload_part(**upload, PartNumber=4, Body=bytes(600 << 10))
+    s3.abort_multipart_upload(**upload)
+
+
 def test_an_object_that_exceeds_the_quota_leaves_nothing_behind(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     keys.cluster.keelfs("quota", "set", folder, "--bytes", "64KiB")

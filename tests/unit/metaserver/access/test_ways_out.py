@@ -17,6 +17,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
+from keelfs.core.model import Limits
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import STAMPED
 from keelfs.protos.recalls import REPORT, reply
@@ -99,6 +100,28 @@ async def test_a_trashed_tree_shows_only_its_files_and_only_to_sessions_that_had
         await assert_out_of_reach(scene, eve, foreign)
         async with scene.eve() as later:
             await assert_out_of_reach(scene, later, target)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("with_its_tree", [False, True])
+async def test_writing_to_a_trashed_file_by_number_escapes_neither_quota_nor_snapshot(
+    scene: Scene, with_its_tree: bool
+) -> None:
+    """A program may write to a removed file that its bind mount still shows, as it may through an open descriptor."""
+    site, top = scene.site, scene.own.top
+    await site.apply(ops.SetQuota(scene.admin.attached.volume_id, ops.QUOTA_DIRECTORY, top, Limits(bytes=1 << 20)))
+    target = await sample(scene.admin, b"deep", top)
+    assert not (await scene.admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"s"))).errno
+    async with scene.eve() as eve:
+        if with_its_tree:
+            await site.apply(ops.RemoveTree(top, b"deep", False, ops.ROOT))
+        else:
+            await scene.admin.unlink(b"file", target.top)
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
+        assert not (await eve.ask(write(target.file, number, b"changed"))).errno
+        assert (await eve.ask(pb.Fallocate(ino=target.file, length=3 << 20))).errno == errno.EDQUOT
+        saved = ino_of(await scene.admin.read(resolve=pb.ResolvePath(start=top, path=b".snapshots/s/deep/file")))
+        assert SECRET in (await scene.admin.read(read_slices=pb.ReadSlices(ino=saved, chunks=1))).SerializeToString()
 
 
 @pytest.mark.full

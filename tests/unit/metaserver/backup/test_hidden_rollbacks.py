@@ -19,6 +19,7 @@ import pytest
 from keelfs.api.client import Client
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.options import config_of
+from keelfs.metaserver.leader import leader_state
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.client.kernel_calls import refusal
@@ -95,6 +96,29 @@ async def test_a_writer_learns_of_the_loss(tmp_path: Path, bucket: Bucket, hidde
         assert await refusal(store(file, 4, b"more")) == errno.EIO
         await store(await open_file(client, b"file"), 1, b"ew")
         assert await file.read(0, 99) == b"new"
+
+
+async def test_a_writer_learns_of_the_loss_from_a_server_that_keeps_its_epoch_and_is_still_behind(
+    tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is a return to a snapshot of the machine's memory. Once the count has caught up, nothing shows it (limits.md)."""
+    monkeypatch.setattr(leader_state, "new_epoch", lambda: 1)
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(old) as site:
+            ino = ino_of(await (await site.peer()).create(b"file"))
+            client = await connect(site, clients)
+            await fork(site, old, new, Hidden.BY_A_FURTHER_RESTART)
+            async with AsyncExitStack() as writers:
+                await overwrite(writer := await connect(site, writers))
+                await store(await open_file(writer, b"file"), 0, b"lost")
+            file = await read_for_writing(client, ino)
+            may_return = delay_return(client)
+        await until(lambda: not client.meta.connected)
+        await servers.enter_async_context(bucket.served(new, listen=site.listen))
+        may_return.set()
+        await until(lambda: client.meta.connected)
+        assert await refusal(store(file, 4, b"more")) == errno.EIO
 
 
 async def connect_at(node: Node, stack: AsyncExitStack) -> Client:
