@@ -6,12 +6,13 @@ import contextlib
 import json
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from keelfs.csi.names import DRIVER, MOUNT_LABEL
+from keelfs.csi.names import ABANDON, DRIVER, MOUNT_LABEL
 from tests.kit.waiting import let_pass
 from tests.kubernetes.harness.containers import KEELFS, KEELFS_NEXT
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
@@ -211,6 +212,45 @@ def test_a_program_can_save_its_state_while_its_node_is_drained(release: Release
     cache = release.cluster.nodes["node2"].disk / "var/cache/keelfs"
     eventually(lambda: sum(path.stat().st_size for path in cache.rglob("[0-9]*_*")) >= 5_000_000, "the warm cache")
     assert namespace.sh("reader", "wc -c </data/state") == "5000000"
+
+
+def test_a_node_keeps_unsynced_changes_until_a_mount_pod_can_run(release: Release, namespace: Namespace) -> None:
+    """A quota keeps mount pods away, and the node plugin restarts meanwhile. An administrator gives up one of two mounts."""
+    system, mounts = release.namespace, release.cluster.nodes["node1"].disk / f"var/lib/kubelet/plugins/{DRIVER}/mounts"
+    for name in ("kept", "lost"):
+        namespace.claim(name)
+        namespace.pod(name, name, node="node1")
+    namespace.wait_ready("kept", "lost")
+    namespace.sh("kept", "echo saved >/data/state")
+    pods = [ClaimMount.of(release, namespace, name, "node1").serving()["metadata"] for name in ("kept", "lost")]
+    kept, lost = (pod["labels"][MOUNT_LABEL] for pod in pods)
+
+    def events(reason: str) -> str:
+        listed = replace(namespace, name="default").list("event", fields=f"reason={reason}")
+        return "\n".join(event["message"] for event in listed)
+
+    scope = {"matchExpressions": [{"scopeName": "PriorityClass", "operator": "In", "values": ["keelfs-mount"]}]}
+    quota = {"hard": {"pods": "0"}, "scopeSelector": scope}
+    system.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "no-mounts"}, "spec": quota})
+    try:
+        system.wait("resourcequota", "no-mounts", lambda resource: resource.get("status", {}).get("used"))
+        for pod in pods:
+            system.delete("pod", pod["name"], grace_s=1)
+        for name in ("kept", "lost"):
+            namespace.delete("pod", name, grace_s=1)
+        eventually(lambda: all(f"{ABANDON}={mount}" in events("MountWaiting") for mount in (kept, lost)), "the events")
+        release.restart("daemonset/keelfs-node")
+        before = events("MountAbandoned")
+        namespace.kubectl("annotate", "--overwrite", "node", "node1", f"{ABANDON}={lost}")
+        eventually(lambda: not (mounts / lost).exists(), "the end of the mount that was given up")
+        assert (mounts / kept).exists()
+    finally:
+        system.delete("resourcequota", "no-mounts")
+    eventually(lambda: not (mounts / kept).exists(), "the end of the other mount")
+    assert len(events("MountAbandoned").splitlines()) == len(before.splitlines()) + 1
+    namespace.pod("reader", "kept", node="node2")
+    namespace.wait_ready("reader")
+    assert namespace.sh("reader", "cat /data/state") == "saved"
 
 
 def test_a_pod_event_explains_why_its_volume_cannot_be_mounted(release: Release, namespace: Namespace) -> None:

@@ -96,7 +96,9 @@ async def test_an_unused_mount_waits_for_a_pod_until_an_administrator_gives_it_u
     monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: next(days)))
     monkeypatch.setattr(node_mount, "end_sessions", Mock())
     monkeypatch.setattr(StateDir, "has_spare", True)
-    monkeypatch.setattr(mount, "_reconcile_pod", keep_pod := AsyncMock(side_effect=[None, None, OSError("full"), *[None] * 999]))
+    monkeypatch.setattr(
+        mount, "_reconcile_pod", keep_pod := AsyncMock(side_effect=[None, None, OSError("full"), *[None] * 999])
+    )
     monkeypatch.setattr(node_mount, "_AFTER_ERROR_S", 0)
     mount.credentials, mount.record.boot = Mock(), boot_id()
     cluster.annotations[ABANDON] = "another"
