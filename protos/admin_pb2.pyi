@@ -3941,6 +3941,8 @@ class VolumeBackup(_message.Message):
     INTERVAL_S_FIELD_NUMBER: _builtins.int
     LAST_S_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    LACKS_DATA_FIELD_NUMBER: _builtins.int
+    HAS_SOURCES_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume."""
     interval_s: _builtins.int
@@ -3949,6 +3951,10 @@ class VolumeBackup(_message.Message):
     """When the last one was made, or 0 if there is none."""
     error: _builtins.str
     """Why the last attempt failed. Empty if it succeeded."""
+    lacks_data: _builtins.bool
+    """Whether the latest backup may lack data, because deletions were released and it has not caught up yet."""
+    has_sources: _builtins.bool
+    """Whether the volume may have data that was imported in place, which no backup keeps."""
     def __init__(
         self,
         *,
@@ -3956,10 +3962,12 @@ class VolumeBackup(_message.Message):
         interval_s: _builtins.int = ...,
         last_s: _builtins.int = ...,
         error: _builtins.str = ...,
+        lacks_data: _builtins.bool = ...,
+        has_sources: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "interval_s", b"interval_s", "last_s", b"last_s", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "has_sources", b"has_sources", "interval_s", b"interval_s", "lacks_data", b"lacks_data", "last_s", b"last_s", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4317,6 +4325,50 @@ class HeldData(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HeldData: _TypeAlias = HeldData  # noqa: Y015
+
+@_typing.final
+class ReleaseDeletionsRequest(_message.Message):
+    """The request of ReleaseDeletions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseDeletionsRequest: _TypeAlias = ReleaseDeletionsRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseDeletionsReply(_message.Message):
+    """The reply of ReleaseDeletions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RELEASED_FIELD_NUMBER: _builtins.int
+    released: _builtins.bool
+    """False if the deletions did not wait for the backups. Otherwise the latest backup lacks their data until it has caught up."""
+    def __init__(
+        self,
+        *,
+        released: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["released", b"released"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseDeletionsReply: _TypeAlias = ReleaseDeletionsReply  # noqa: Y015
 
 @_typing.final
 class NoteRehearsalRequest(_message.Message):

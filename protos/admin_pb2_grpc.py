@@ -283,6 +283,11 @@ class AdminStub(object):
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
                 )
+        self.ReleaseDeletions = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ReleaseDeletions',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsReply.FromString,
+                )
         self.NoteRehearsal = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/NoteRehearsal',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalRequest.SerializeToString,
@@ -746,6 +751,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReleaseDeletions(self, request, context):
+        """ReleaseDeletions lets a volume delete its removed data while the store of the backups is too full to record the removal.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def NoteRehearsal(self, request, context):
         """NoteRehearsal records the result of a rehearsal.
         """
@@ -1132,6 +1144,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.KeptData,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.SerializeToString,
+            ),
+            'ReleaseDeletions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseDeletions,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsReply.SerializeToString,
             ),
             'NoteRehearsal': grpc.unary_unary_rpc_method_handler(
                     servicer.NoteRehearsal,
@@ -2127,6 +2144,23 @@ class Admin(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/KeptData',
             keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ReleaseDeletions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/ReleaseDeletions',
+            keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ReleaseDeletionsReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

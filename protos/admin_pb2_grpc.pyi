@@ -155,6 +155,8 @@ class AdminStub:
     """JudgeMarks says which of the marks in a volume's store belong to another history."""
     KeptData: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]
     """KeptData says what keeps a volume's deleted data in its store."""
+    ReleaseDeletions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseDeletionsRequest, _admin_pb2.ReleaseDeletionsReply]
+    """ReleaseDeletions lets a volume delete its removed data while the store of the backups is too full to record the removal."""
     NoteRehearsal: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]
     """NoteRehearsal records the result of a rehearsal."""
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
@@ -303,6 +305,8 @@ class AdminAsyncStub(AdminStub):
     """JudgeMarks says which of the marks in a volume's store belong to another history."""
     KeptData: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]  # type: ignore[assignment]
     """KeptData says what keeps a volume's deleted data in its store."""
+    ReleaseDeletions: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseDeletionsRequest, _admin_pb2.ReleaseDeletionsReply]  # type: ignore[assignment]
+    """ReleaseDeletions lets a volume delete its removed data while the store of the backups is too full to record the removal."""
     NoteRehearsal: _aio.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]  # type: ignore[assignment]
     """NoteRehearsal records the result of a rehearsal."""
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
@@ -766,6 +770,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KeptDataReply, _abc.Awaitable[_admin_pb2.KeptDataReply]]:
         """KeptData says what keeps a volume's deleted data in its store."""
+
+    @_abc_1.abstractmethod
+    def ReleaseDeletions(
+        self,
+        request: _admin_pb2.ReleaseDeletionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReleaseDeletionsReply, _abc.Awaitable[_admin_pb2.ReleaseDeletionsReply]]:
+        """ReleaseDeletions lets a volume delete its removed data while the store of the backups is too full to record the removal."""
 
     @_abc_1.abstractmethod
     def NoteRehearsal(

@@ -116,6 +116,7 @@ class Item(_message.Message):
     EXPIRE_RECEIPTS_FIELD_NUMBER: _builtins.int
     NOTE_SESSION_FIELD_NUMBER: _builtins.int
     NOTE_LAG_FIELD_NUMBER: _builtins.int
+    RELEASE_DELETIONS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """The session, or 0 for the service itself."""
     seq: _builtins.int
@@ -306,6 +307,10 @@ class Item(_message.Message):
     def note_lag(self) -> Global___NoteLag:
         """Records the lag of stalled backups, or of a mirror that has lost its source."""
 
+    @_builtins.property
+    def release_deletions(self) -> Global___ReleaseDeletions:
+        """Lets a volume's deletions go ahead of the backups."""
+
     def __init__(
         self,
         *,
@@ -359,12 +364,13 @@ class Item(_message.Message):
         expire_receipts: Global___ExpireReceipts | None = ...,
         note_session: Global___NoteSession | None = ...,
         note_lag: Global___NoteLag | None = ...,
+        release_deletions: Global___ReleaseDeletions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts", "note_session", "note_lag"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts", "note_session", "note_lag", "release_deletions"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1702,6 +1708,28 @@ class NoteLag(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NoteLag: _TypeAlias = NoteLag  # noqa: Y015
+
+@_typing.final
+class ReleaseDeletions(_message.Message):
+    """Lets the slices that a volume has queued so far be deleted, although the latest backup may still need them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseDeletions: _TypeAlias = ReleaseDeletions  # noqa: Y015
 
 @_typing.final
 class EndMirror(_message.Message):

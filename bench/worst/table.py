@@ -594,7 +594,7 @@ WITHOUT_ROW: Final = {
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
         *("Admin.NoteStall", "report_owner", "SkipNumbers", "Admin.GetBackups", "Admin.NoteRehearsal", "NoteRehearsal"),
-        "NoteLag",
+        *("NoteLag", "Admin.ReleaseDeletions", "ReleaseDeletions"),
         *("judge_marks", "offer_mark", "Admin.JudgeMarks"),
         *("Admin.ListGroups", "Admin.SetGroup", "Admin.ReadCatalog", "Admin.SetPlace", "SetGroup", "SetPlace", "JoinCatalog"),
         *[name for name in CALLS if name.startswith("Mirror.")],

@@ -89,6 +89,14 @@ class NoteLag(Op):
     has_state: bool = False  # the backups have a complete earlier state
 
 
+@operation("release_deletions", "cluster.backups.release_deletions", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True,
+    since=10, volume="none", sent=None)  # fmt: skip
+class ReleaseDeletions(Op):
+    """Let the slices that a volume has queued so far be deleted, although the latest backup may still need them."""
+
+    volume: int
+
+
 @operation("set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class SetGroup(Op):

@@ -26,6 +26,7 @@ from keelfs.core.cluster_entry import NoteRehearsal as NoteRehearsal
 from keelfs.core.cluster_entry import RaiseFormat as RaiseFormat
 from keelfs.core.cluster_entry import RaiseNumbers as RaiseNumbers
 from keelfs.core.cluster_entry import ReceiveVolume as ReceiveVolume
+from keelfs.core.cluster_entry import ReleaseDeletions as ReleaseDeletions
 from keelfs.core.cluster_entry import RevokeGrant as RevokeGrant
 from keelfs.core.cluster_entry import RevokeToken as RevokeToken
 from keelfs.core.cluster_entry import SetBackups as SetBackups

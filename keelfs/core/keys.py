@@ -237,6 +237,7 @@ OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster ha
 BACKUPS: Final = b"Mbackups"  # where the cluster's backups go, and their key (cluster/backups.py)
 REHEARSAL: Final = b"Mrehearsal"  # the result of the last rehearsal of a restore
 BACKUP_LAG: Final = b"Mlag"  # since when the backups lack changes, while they are stalled
+RELEASED: Final = b"Mreleased"  # with a volume: up to when its deletions do not wait for the backups
 AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a move from a group with higher versions
 
 MOVES: Final = MOVE + b"v"

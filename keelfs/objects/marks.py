@@ -183,6 +183,12 @@ def exist(store: ObjectStore, prefix: str) -> bool:
     return bool(_keys(store, prefix))
 
 
+def of_all_owners(store: ObjectStore, prefix: str) -> list[tuple[bytes, float]]:
+    """Return the position of each mark below a prefix, and the time of day at which it was written. Raises ObjectStoreError."""
+    listed = [info for info in store.list(f"{prefix}/{sharing.FOLDER}/") if sharing.is_mark(info.key)]
+    return [(bytes.fromhex(info.key.removesuffix("_0")[-2 * len(_OF_NO_HISTORY) :]), info.modified_s) for info in listed]
+
+
 def clear(store: ObjectStore, prefix: str) -> None:
     """Remove all marks below a prefix whose objects change their owner. Raises ObjectStoreError."""
     if keys := _keys(store, prefix):

@@ -344,6 +344,10 @@ class AdminClient(FileCalls, AccessCalls):
         reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.KeptDataRequest(volume=volume), reads=True)
         return reply
 
+    def release_deletions(self, volume: str) -> bool:
+        """Let the volume's removed data be deleted ahead of full backups. Return False if it did not wait for them."""
+        return bool(self._call("ReleaseDeletions", admin_pb2.ReleaseDeletionsRequest(volume=volume), reads=True).released)
+
     def note_rehearsal(
         self, archive: str, error: str, warning: str, *, needs_base: bool = False, unchecked_backups: int = 0
     ) -> None:

@@ -15,6 +15,7 @@ from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core.cluster import backups, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
+from keelfs.core.data import sources
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
@@ -147,6 +148,13 @@ class BackupAdmin(AdminPortService):
         return admin_pb2.KeptDataReply(held=held_deletions, snapshot_bytes=snapshot_usage.bytes)
 
     @answering
+    async def ReleaseDeletions(self, request: admin_pb2.ReleaseDeletionsRequest, call: Call) -> admin_pb2.ReleaseDeletionsReply:
+        leader_state = self._owner_state()
+        await self._collect_journals(request.volume)
+        released = await leader_state.volume_backups.release_deletions(self._find(request.volume), call.identity)
+        return admin_pb2.ReleaseDeletionsReply(released=released)
+
+    @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
         archive, error, warning = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
         leader_state = self._owner_state()
@@ -209,6 +217,8 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
 def of_volume(leader_state: LeaderState, volume: Volume) -> admin_pb2.VolumeBackup:
     """Return the status of a volume's earlier backups."""
     status = admin_pb2.VolumeBackup(volume=volume.name, error=leader_state.volume_backups.errors.get(volume.id, ""))
+    status.lacks_data = leader_state.volume_backups.is_ahead_of_archive(volume.id)
+    status.has_sources = sources.has_any(volume.settings_json)
     with contextlib.suppress(CorruptState):
         status.interval_s = plan_of(volume).interval_s
         if (last := leader_state.volume_backups.newest(volume)) is not None:

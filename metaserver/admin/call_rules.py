@@ -135,7 +135,7 @@ RULES: Final[dict[str, CallRule]] = {
         "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
     ),
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups KeptData JudgeMarks", CallRule()),
-    **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", CallRule(logged=True)),
+    **_rows("Admin", "SetBackups GetBackups DeleteBackup ReleaseDeletions NoteRehearsal", CallRule(logged=True)),
     "Admin.ListGroups": CallRule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": CallRule(logged=True),
     **_rows("Admin", "MoveVolume AbortMove GetMove MoveStep Introduce", CallRule()),

@@ -16,7 +16,7 @@ from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import buckets
 from keelfs.metaserver.admin import status
-from keelfs.metaserver.backup.volume_backups import WAIT_S, plan_of
+from keelfs.metaserver.backup.volume_backups import WAIT_S
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
@@ -92,8 +92,7 @@ async def destroy(
         if request.begin_only:
             # The caller deletes the objects next, so wait until the backups record the destruction. Otherwise a restore could
             # bring the volume back without its objects.
-            if leader_state.archiver.is_on:
-                await leader_state.archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
+            await leader_state.archiver.flush_unless_full(WAIT_S)
             return admin_pb2.DestroyVolumeReply()
         while inodes:
             inodes = await _destroy_step(leader_state, volume, by, _DESTROY_STEP)

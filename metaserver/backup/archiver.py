@@ -14,8 +14,8 @@ Rules:
   timeline, which makes the other server stop writing. That server then stops this one too (`_stop_clone`).
 - The objects of deleted data are kept until the archive has recorded the deletion (`needed_ns`). So the latest archived state
   never refers to missing objects.
-- If the archive's store and a volume's store are both full, deletions would wait forever. The leader then lets them proceed. A
-  restore, or the fsck that it asks for, reports the data that is missing as a result.
+- While the archive's store is full, deletions would wait forever. Only an administrator can release them
+  (`VolumeBackups.release_deletions`).
 - Each base after a timeline's first is written only once the archived log has reached it. So a base proves how far the log
   went.
 - Only threads wait for the store. Client requests never do. A call that the log's upload waits for is sent again if it is late.
@@ -27,7 +27,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import math
 import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
@@ -54,7 +53,7 @@ from keelfs.metaserver.replica.backlog import NOTE_LAG_S, Backlog, ChangeTime, h
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
-from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
+from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
 from keelfs.raft.errors import NotLeader, ReplicationError
@@ -105,36 +104,6 @@ class Timeline:
             raise ArchiveDamaged(f"somebody else has changed the backups in {self.archive.store.url}")
 
 
-class _WaitingStores:
-    """The stores whose deletions are waiting for the archive to catch up.
-
-    `released` maps each full store to the index and the steady time up to which its deletions may proceed anyway.
-    """
-
-    def __init__(self) -> None:
-        self.urls: Final[set[str]] = set()
-        self.released: Final[dict[str, tuple[int, int]]] = {}
-        self._tested_s: dict[str, float] = {}
-        self._full: set[str] = set()  # the stores that were full when last tested
-
-    async def find_full(self, archive_url: str, now_s: float) -> set[str]:
-        """Return the waiting stores that are full, given that the archive's store is full.
-
-        Another bucket may share a disk or a quota with the archive. A store that has room keeps its data, because deleting
-        there would damage the latest backup for no gain.
-        """
-        others = self.urls - {archive_url}
-        tested_s, url = min([(self._tested_s.get(url, -math.inf), url) for url in others], default=(now_s, ""))
-        if now_s - tested_s > CHECK_S:  # test only one store, because each test delays the next upload attempt
-            self._tested_s[url] = now_s
-            self._full.discard(url)
-            with contextlib.suppress(*FAILURES):
-                async with asyncio.timeout(CHECK_S):
-                    if await in_thread(_is_full, url):
-                        self._full.add(url)
-        return {archive_url, *self._full} & self.urls
-
-
 class Archiver:
     """Uploads the changelog and the bases during one leadership. All indexes are log indexes.
 
@@ -168,7 +137,6 @@ class Archiver:
         self._registered_in = ("", "")
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
-        self._waiting = _WaitingStores()
         self.timeline: Timeline | None = None
         self.stalled: Timeline | None = None
         # New backups that the store does not list yet; pruning must keep their bases.
@@ -212,27 +180,16 @@ class Archiver:
         """Return the steady time up to which queued slices may be deleted, or None if there is no limit."""
         return None if self.has(self._needed_index) else self._archived_ns
 
-    def deletable_ns(self, store: str) -> int | None:
-        """Like `needed_ns`, but for the slices in the store at this URL.
-
-        This also registers the store as waiting. If both this store and the archive's store are full, its deletions are then
-        allowed without waiting for the archive.
-        """
-        if (needed_ns := self.needed_ns()) is None:
-            return None
-        self._waiting.urls.add(store)
-        index, released_ns = self._waiting.released.get(store, (-1, -1))
-        return None if index >= self._needed_index else max(needed_ns, released_ns)
-
-    async def wait_until_deletable(self, store: str, limit_s: float) -> None:
-        """Wait until the data that has been removed so far may be deleted from this store. Raises FsError, like `flush`."""
-        target_index = self._needed_index
+    async def flush_unless_full(self, limit_s: float) -> bool:
+        """Wait until no deletion waits for the archive. Returns False if its store is full. Raises FsError, like `flush`."""
         try:
-            if self.deletable_ns(store) is not None:
+            if self.needed_ns() is not None:
                 await self.flush(limit_s)
         except FsError:
-            if store not in self._waiting.released or self._waiting.released[store][0] < target_index:
+            if self.stalled is None:
                 raise
+            return False
+        return True
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Schedule an applied entry for upload. An idle leader's housekeeping is only uploaded with the next real change."""
@@ -401,7 +358,7 @@ class Archiver:
                 try:
                     await self._upload(timeline, changelog)
                 except ObjectStoreFull:
-                    await self._stall(timeline, settings)
+                    self._stall(timeline, settings)
                     raise
                 pause_s = began_s + INTERVAL_S - self._clock()
                 await self._news.until(lambda: self.timeline is None or self._flush_index > self._archived_index, pause_s)
@@ -448,7 +405,7 @@ class Archiver:
         if self.timeline is timeline:
             await self._backlog.start_after(max(target_index, timeline.end.index), target_ns)
         if self.timeline is timeline:
-            self.stalled, self._waiting = None, _WaitingStores()
+            self.stalled = None
             self._archived_index = max(target_index, timeline.end.index)
             # Later entries may have the same time as the last uploaded one, and their deletions must still wait.
             self._archived_ns = target_ns - 1
@@ -511,7 +468,7 @@ class Archiver:
                 newest = await self._add_timeline(archive)
             return await self._begin_timeline(archive, changelog, newest)
         except ObjectStoreFull:
-            await self._stall(Timeline(archive, Base(self._resources.config.group, newest, 0, ""), 0, 0, START), settings)
+            self._stall(Timeline(archive, Base(self._resources.config.group, newest, 0, ""), 0, 0, START), settings)
             raise
 
     async def _newest_timeline(self, archive: Archive) -> str:
@@ -583,12 +540,10 @@ class Archiver:
         self.timeline, self._archived_index, self._archived_ns, self._inherited = None, -1, -1, None
         self._unnoted_ns = 0
 
-    async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
-        """Handle a full archive store: let the waiting deletions proceed in all stores that are full, and set `stalled`."""
-        full = await self._waiting.find_full(settings.store, self._clock())
+    def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
+        """Note that the archive's store is full. Raises _Outdated if the backups go elsewhere by now."""
         if backups.settings(self._txn) != settings:
             raise _Outdated
-        self._waiting.released.update(dict.fromkeys(full, (self._txn.index_applied, machine.last_time(self._txn) - 1)))
         if self.stalled is None or self.stalled.base != timeline.base:
             self.stalled = timeline
 
@@ -686,11 +641,6 @@ def _guarded(call: Callable[[], _T]) -> _T:
 
 def _open_archive(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
-
-
-def _is_full(url: str) -> bool:
-    with contextlib.closing(open_store(url, create=False)) as store:
-        return is_full(store, OBJECT_BYTES)
 
 
 def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:

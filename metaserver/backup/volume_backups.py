@@ -181,11 +181,27 @@ class VolumeBackups:
 
     def deletable_ns(self, number: int) -> float:
         """The steady time up to which the archive lets the volume delete its queued slices."""
+        limit_ns = self._archiver.needed_ns()
+        return math.inf if limit_ns is None else max(limit_ns, backups.released_ns(self._txn, number))
+
+    def is_ahead_of_archive(self, number: int) -> bool:
+        """Whether the volume has released deletions that the archive still lacks."""
+        released_ns = backups.released_ns(self._txn, number)
+        return released_ns >= 0 and self._resources.time.steady_ns() - released_ns < self._archiver.lag_ms * 1_000_000
+
+    async def release_deletions(self, volume: Volume, by: str) -> bool:
+        """Let the volume's queued slices be deleted although the archive's full store lacks their removal.
+
+        Returns False if they do not wait for the archive. Raises FsError if it fails for another reason, and ReplicationError.
+        """
         try:
-            limit_ns = self._archiver.deletable_ns(plan_of(reads.volume(self._txn, number)).store)
-        except (FsError, CorruptState):
-            limit_ns = self._archiver.needed_ns()
-        return math.inf if limit_ns is None else limit_ns
+            if await self._archiver.flush_unless_full(WAIT_S):
+                return False
+        except FsError as error:
+            reason = f"no deletions were released, because the store of the backups is not known to be full; {error.detail}"
+            raise FsError(error.errno, f"{reason}. See `keelfs status`") from error
+        require_success(await self._writes.call(ops.ReleaseDeletions(volume.id), by=by))
+        return True
 
     async def current_kept_below(self, volume: Volume) -> int:
         """Read what the store lists now, and return `kept_below`. Raises FsError if the store does not answer."""
@@ -286,8 +302,8 @@ class VolumeBackups:
                     await in_thread(timeline.archive.remove, entries)
             yield
             # Wait until the archive records the destruction, because the caller deletes the volume's objects next.
-            with contextlib.suppress(FsError, CorruptState):
-                await self._archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
+            with contextlib.suppress(FsError):
+                await self._archiver.flush_unless_full(WAIT_S)
         finally:
             self._being_destroyed.discard(volume.id)
             self._volumes_changed.set()

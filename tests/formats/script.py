@@ -94,6 +94,7 @@ def _administer(log: Recorder) -> None:
     log.serve(ops.SetBackups(ARCHIVE_ID, "s3://backups", RECOVERY_KEY, 1_700_000_000))
     log.serve(ops.NoteRehearsal(ARCHIVE_ID, "an error", "a warning", 2))
     log.serve(ops.NoteLag("cluster", 1_700_000_000 * 10**9, has_state=True))
+    log.serve(ops.ReleaseDeletions(1))
     log.serve(ops.SkipNumbers(1000, True))
     log.serve(ops.JoinCatalog(1, volumes.counters(log.state)))
     log.serve(ops.SetGroup(2, ("n1", "n2"), "founder", False))

@@ -80,8 +80,8 @@ def test_the_newest_example_backup_contains_every_kind_of_state_record() -> None
     kinds = {name: key for name, key in vars(keys).items() if isinstance(key, bytes)}
     assert {kind.prefix for kind in keys.TABLE} <= set(kinds.values())
     written_keys: set[bytes] = set()
-    if NEWEST.name == "0.4.0":  # its format had no positions and no notes on lags
-        del kinds["POSITION"], kinds["BACKUP_LAG"]
+    if NEWEST.name == "0.4.0":  # its format had no positions, no notes on lags, and no released deletions
+        del kinds["POSITION"], kinds["BACKUP_LAG"], kinds["RELEASED"]
     with examples.unpacked(NEWEST), history.replayed(on_record=lambda state: written_keys.update(dict(state.full_scan()))):
         assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written_keys)] == [], ADVICE
 

@@ -41,7 +41,7 @@ def stage_on_small_disk(home: Path, *, takeover: bool = False) -> Iterator[Stage
 
 @contextlib.contextmanager
 def full_store(stage: Stage) -> Iterator[None]:
-    """Keep the store full within the context. Then remove a file, and require that this alone makes room for another."""
+    """Keep the store full within the context. Then remove a file, and require that `gc` makes room for another."""
     disk, folder = stage.cluster.home / "objects", Path(tempfile.mkdtemp(dir=stage.tops[1]))
     set_flags(folder, NODUMP)  # otherwise an automatic backup could keep the file
     before = set(disk.glob(pattern := f"*/chunks/**/*_{4 * MIB}"))
@@ -65,6 +65,7 @@ def full_store(stage: Stage) -> Iterator[None]:
         wait_for(lambda: resize(shutil.disk_usage(disk).used) and not accepts_a_file(folder), "the store to be full")
         yield
         stage.run("file", "remove", "--skip-trash", "--wait", folder / "old")
+        stage.cluster.keelfs("gc", folder, "--delete", "--ahead-of-backups", check=False)  # the store is still full
         wait_for(lambda: sum(not block.exists() for block in blocks) >= 3, "the file's objects to be deleted")
         wait_for(lambda: accepts_a_file(stage.tops[0] / folder.name), "room for a new file")
     finally:

@@ -2,7 +2,8 @@
 
     1. Refuse if the old cluster still answers.
     2. Rebuild the state of each group.
-    3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
+    3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers. Report changes that the
+       stores have recorded, and the backups lack.
     4. Log the entries that fork each state: skip the numbers that the old cluster may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
     5. Record the new cluster as the owner of the archive, and of each volume's objects.
@@ -26,16 +27,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup import later_revocations
+from keelfs.admin.backup import later_changes, later_revocations
 from keelfs.admin.backup.rehearsal import run_fsck
 from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly
-from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
-from keelfs.admin.backup.volume_restore import moved_store
+from keelfs.admin.backup.source import OpenedArchive, last_writer, moved_store, why_outdated
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.run import FsckOptions, OutOfTime
 from keelfs.admin.node import group_directory, node_directory, revoking
 from keelfs.admin.node.node_directory import translating_errors
 from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.node.protection import sources_warning
 from keelfs.admin.stores import store_owner
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
@@ -181,6 +182,10 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
             all_data = [volume_data for group_data in data.values() for volume_data in group_data]
             _require_stopped(options, list(replays.values()), all_data, stores)
         for group, replay in replays.items():
+            if not options.until_ns and (later_change := later_changes.find(source, replay)):
+                (report.problems if later_change.is_unusual else report.remarks).append(str(later_change))
+            if names := [item.volume.name for item in data[group] if _settings(item.volume).sources]:
+                report.remarks.append(f"{sources_warning(names)}; check it with `keelfs fsck URL` after the start")
             changes = _changes(source, replay, data[group])
             if options.until_ns:
                 revocations = later_revocations.find(archive, replay.store, replay.position)
@@ -198,6 +203,8 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
                 keep_end(archive, group)
         for group, replay in replays.items():
             _check_data(replay, data[group], progress, report)
+        for group_data in data.values():  # last, so that an interrupted restore finds the later changes again
+            _clear_marks(group_data, stores)
         if any(first.store.scan(keys.MIRRORED_BY)):
             report.remarks.append("the mirrors cannot follow a restored cluster; rebuild each, as its `keelfs status` says")
     for group in further.left_out:
@@ -425,6 +432,13 @@ def _owns_all_prefixes(data: _VolumeData) -> bool:
     )
 
 
+def _clear_marks(data: Sequence[_VolumeData], stores: _Stores) -> None:
+    with contextlib.suppress(ObjectStoreError):  # the new owner ignores the marks of others
+        for volume_data in filter(_owns_all_prefixes, data):
+            for prefix in volume_data.owners:
+                marks.clear(stores.get(volume_data.url), prefix)
+
+
 def _take_ownership(
     options: ClusterRestoreOptions,
     directory: Path,
@@ -457,7 +471,6 @@ def _take_ownership(
                         f"the store of volume {name} names the backups {former.archive}, and not these. If those are newer, "
                         "restore them instead; their data is kept until you delete them"
                     )
-                marks.clear(stores.get(volume_data.url), prefix)
                 ownership.write(
                     stores.get(volume_data.url), prefix, replace(owner, volume=_settings(volume_data.volume).uuid, name=name)
                 )

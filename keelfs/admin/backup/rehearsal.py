@@ -22,8 +22,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from keelfs.admin.backup import later_changes
 from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
-from keelfs.admin.backup.source import describe_entries, why_outdated
+from keelfs.admin.backup.source import OpenedArchive, describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, MetadataView
@@ -33,6 +34,7 @@ from keelfs.base.forked import Progress
 from keelfs.core import reads
 from keelfs.core.cluster import backups
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.data import sources
 from keelfs.core.entry import Repair
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
@@ -68,6 +70,7 @@ class RehearsalReport:
     - `warnings` describe what was not checked, or may do harm later.
     - `further_groups` lists the other Raft groups that a restore would bring back. It is set only for the first group of a
       cluster that is not running.
+    - `volumes_with_sources` may have data that was imported in place, which no backup keeps.
     """
 
     group: int
@@ -82,6 +85,7 @@ class RehearsalReport:
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     further_groups: list[int] = field(default_factory=list)
+    volumes_with_sources: list[str] = field(default_factory=list)
 
 
 def rehearse(
@@ -133,6 +137,9 @@ def _rehearse_once(
             report.wall_ns, report.is_compared = replay.wall_ns, live is not None
             report.errors = comparison.errors()
             report.is_damaged = bool(report.errors)
+            if live is None and (later_change := later_changes.find(OpenedArchive(archive, archive.store.url), replay)):
+                # A cluster that still runs is always a little ahead, and has added to the backups meanwhile.
+                report.warnings += [str(later_change)] if later_change.is_unusual and not replay.has_more() else []
             _check_state(replay.store, live, progress, report)
             with contextlib.suppress(CorruptState):  # fsck has reported it
                 report.unchecked_backups = _count_without_snapshot(archive, replay.store, group, earlier)
@@ -213,6 +220,7 @@ def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progre
     """Check a restored state and its objects. Raises ClientError."""
     findings = run_fsck(store, live, progress, fsck.FsckOptions())
     report.volumes, report.inodes, report.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
+    report.volumes_with_sources = [volume.name for volume in reads.volumes(store) if sources.has_any(volume.settings_json)]
     report.warnings += findings.trouble[:_NAMED_MAX]
     _check_policies(store, report)
     if findings.counts:

@@ -14,12 +14,17 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.wording import counted, second_text
 from keelfs.client.volume_url import SCHEME
+from keelfs.core.cluster.backups import settings as settings_of_backups
+from keelfs.core.model import Volume
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import inventory
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Earlier, Latest, archives_in, chain
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
+from keelfs.objects import ownership
 from keelfs.objects.key_source import KeyUnusable
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 #: The name of the backup that follows the cluster continuously.
@@ -147,6 +152,20 @@ def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None)
         return f"needs the recovery key {key_name}"
     except ArchiveDamaged as damage:
         return str(damage)
+
+
+def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
+    """Return the new URL of the volume's store if its address has changed since the backup, or else "".
+
+    This is only detected if the volume kept its data in the same store as the backups, which is now at `source.url`. Raises
+    ObjectStoreError.
+    """
+    settings = VolumeSettings.parse(volume.settings_json)
+    backup_settings = settings_of_backups(txn)
+    if backup_settings is None or source.url == backup_settings.store or settings.store_url != backup_settings.store:
+        return ""
+    owner = ownership.read(source.archive.store, settings.objects(volume.name).prefix)
+    return source.url if owner is not None and owner.volume == settings.uuid else ""
 
 
 def why_outdated(archive: Archive) -> str:

@@ -14,8 +14,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from keelfs.admin.backup import later_changes
+from keelfs.admin.backup.later_changes import LaterChange
 from keelfs.admin.backup.replay import ArchiveReplay
-from keelfs.admin.backup.source import Backup, OpenedArchive
+from keelfs.admin.backup.source import Backup, OpenedArchive, moved_store
 from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import LoadResult
@@ -25,7 +27,6 @@ from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import codec, keys, reads
-from keelfs.core.cluster import backups
 from keelfs.core.context import load_known
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -35,7 +36,7 @@ from keelfs.metaserver.backup.archive import Earlier, Latest
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.metaserver.backup.volume_backups import snapshot_of
 from keelfs.metaserver.replica import tree_dump
-from keelfs.objects import ownership, sharing
+from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -48,12 +49,13 @@ class RestoredVolume(NamedTuple):
     """A restored volume.
 
     `wall_ns` is the wall-clock time of the restored state. `is_filtered` means that the volume lacks the files that earlier
-    backups exclude.
+    backups exclude. `later_change` is set if the latest state was asked for, and is not the volume's last.
     """
 
     loaded: LoadResult
     wall_ns: int
     is_filtered: bool
+    later_change: LaterChange | None
 
 
 def restore(
@@ -72,9 +74,11 @@ def restore(
         ArchiveReplay(source.archive, target, Path(directory), progress) as replay,
     ):
         replay.run()
+        later_change = None
         if earlier is None and not until_ns:
             # Catch up once more, because a live volume keeps deleting data until the copy has marked it as shared.
             replay.advance()
+            later_change = later_changes.find(source, replay, backup.about.uuid)
         state = replay.store
         volume = _volume_by_uuid(state, backup.about.uuid)
         is_filtered = earlier is not None and not backup.about.ends_timeline
@@ -98,26 +102,13 @@ def restore(
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
                 store = _store_with_data(source, backup, until_ns, state, volume, client)
-                return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns, is_filtered)
+                loaded = volume_load.load(client, frames(), name, store, adopt=False)
+                return RestoredVolume(loaded, replay.wall_ns, is_filtered, later_change)
         except (CorruptState, FsError) as error:
             reason = f"the volume was damaged when this backup was made ({error})"
             raise ClientError(
                 f"{reason}; destroy volume {name} if it exists, and choose an earlier one with --backup"
             ) from error
-
-
-def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
-    """Return the new URL of the volume's store if its address has changed since the backup, or else "".
-
-    This is only detected if the volume kept its data in the same store as the backups, which is now at `source.url`. Raises
-    ObjectStoreError.
-    """
-    settings = VolumeSettings.parse(volume.settings_json)
-    backup_settings = backups.settings(txn)
-    if backup_settings is None or source.url == backup_settings.store or settings.store_url != backup_settings.store:
-        return ""
-    owner = ownership.read(source.archive.store, settings.objects(volume.name).prefix)
-    return source.url if owner is not None and owner.volume == settings.uuid else ""
 
 
 def _store_with_data(

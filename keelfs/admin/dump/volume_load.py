@@ -3,24 +3,28 @@
 The objects stay where they are. Unless the dumped volume is gone and the new volume adopts its objects, a sharing note beside
 them records that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new
 volume. Such a copy must not change anything outside itself, so its junctions become empty directories.
+
+A dump from a move to another store may need objects of both stores. The new volume then begins in the middle of that move.
 """
 
 from __future__ import annotations
 
 import functools
+import json
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from keelfs.admin.stores import store_owner
+from keelfs.admin.stores import moving, store_owner
+from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.patience import call_with_retries
 from keelfs.core.inode import junctions
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.objects import sharing
-from keelfs.objects.object_store import store_errors
+from keelfs.objects.object_store import ObjectDenied, ObjectStore, ObjectStoreError, ObjectStoreFull, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, dump_frames
@@ -54,7 +58,7 @@ def load(
         if progress is None:
             progress = _begin(client, frame, name, store, adopt, force)
             client = client.of_volume(name)
-            warnings = _warnings(Header.FromString(frame.message))
+            header = Header.FromString(frame.message)
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= progress.batches:
@@ -62,20 +66,52 @@ def load(
             batch += 1
         else:
             end = End.FromString(frame.message)
+            second_store, warnings = _second_store(client, name, header)
             finish = functools.partial(client.finish_load, progress.volume_id, batch, end.nodes)
-            return LoadResult(call_with_retries(finish, RETRY_TIMEOUT_S), end.nodes, progress.batches, detached, warnings)
+            volume = call_with_retries(finish, RETRY_TIMEOUT_S)
+            if second_store:
+                read_both = functools.partial(client.set_volume, name, json.dumps({"far_store": second_store}))
+                volume = call_with_retries(read_both, RETRY_TIMEOUT_S)
+            return LoadResult(volume, end.nodes, progress.batches, detached, [*header.warnings, *warnings])
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 
 
-def _warnings(header: Header) -> list[str]:
-    """Return warnings about data that the new volume may lack."""
-    warnings = [*header.warnings]
-    if previous := VolumeSettings.parse(header.settings_json).previous_store:
-        warnings.append(
-            f"the data of volume {header.volume} was being moved from {previous} at that time. The new volume reads only one "
-            "store, so it lacks data unless that move has finished; check it with `keelfs fsck URL`"
-        )
-    return warnings
+def _second_store(client: AdminClient, name: str, header: Header) -> tuple[str, list[str]]:
+    """Return the other store of a move if the loaded volume needs it, or else "", and warnings. Raises ClientError.
+
+    That store may be lost for good, so its failure must not prevent the load. The check of the data then names the files.
+    """
+    dumped = VolumeSettings.parse(header.settings_json)
+    if not dumped.previous_store:
+        return "", []
+    volume = client.volume(name)
+    settings = VolumeSettings.parse(volume.settings_json)
+    url = dumped.store_url if settings.store_url == dumped.previous_store else dumped.previous_store
+    # The search fails while any volume is damaged. Reading both stores is right in any case.
+    with suppress(ClientError, ObjectStoreError), closing(open_store(settings.store_url)) as store:
+        if not moving.find_missing_block(client, volume, [store]):
+            return "", []
+    moved = f"volume {header.volume} was moving to another store at that time, and {settings.store_url} lacks some of its data"
+    try:
+        with closing(open_store(url, create=False)) as store:
+            if not any(sharing.is_occupied(store, origin.prefix) for origin in header.origins):
+                return "", [f"{moved}. {url} no longer has it either"]
+            with suppress(ObjectDenied, ObjectStoreFull):  # a volume may leave a store that accepts no writes
+                _claim(client, volume, store)
+    except ObjectStoreError as error:
+        return "", [f"{moved}. {url} fails: {error}. If you can fix that, destroy volume {name} and repeat this command"]
+    finish = command("volume", "set", f"keel://SERVER/{name}", "--store", settings.store_url)
+    return url, [f"{moved}. So volume {name} also reads from {url}. Keep that store until you have run: {finish}"]
+
+
+def _claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
+    """Record in a store which objects the loaded volume borrows, and which it owns. Raises ClientError, ObjectStoreError."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    for origin in settings.origins.values():
+        if not origin.owned:
+            sharing.declare(store, origin.prefix, settings.uuid, origin.last)
+    # Forcing is safe, because `require_unused` has checked any adopted objects.
+    store_owner.take_ownership(client, volume, store, store_owner.Effort.FORCED)
 
 
 def _without_junctions(message: bytes, targets: list[str]) -> bytes:
@@ -108,10 +144,5 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
             store_owner.require_unused(client, object_store, owned, name, effort)
         progress = call_with_retries(lambda: client.begin_load(name, frame.message, store, adopt=adopt), RETRY_TIMEOUT_S)
-        settings = VolumeSettings.parse(progress.settings_json)
-        for origin in settings.origins.values():
-            if not origin.owned:
-                sharing.declare(object_store, origin.prefix, settings.uuid, origin.last)
-        # Forcing is safe, because `require_unused` has checked any adopted objects.
-        store_owner.take_ownership(client, client.volume(name), object_store, store_owner.Effort.FORCED)
+        _claim(client, client.volume(name), object_store)
     return progress

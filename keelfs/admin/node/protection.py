@@ -26,6 +26,13 @@ LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
 FREE_SPACE: Final = "enlarge the store, or free space in it: `keelfs usage --bucket` shows what uses it"
+_RELEASE: Final = (
+    "Removed data stays until the backups have the removal. `keelfs gc URL --delete --ahead-of-backups` frees it in a full "
+    "store, but the latest backup then lacks it until it has caught up"
+)
+_LACKS_DATA: Final = "the latest backup may lack the data of removed files"
+_LACKS_SOURCES: Final = "no backup keeps the data that was imported in place"
+_NAMED_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +56,7 @@ class VolumeProtection:
     - `interval_s` is the time between earlier backups, or 0 if they are off.
     - `error` describes a problem of the backups, and `mirror_note` a problem or limitation of the mirror.
     - `unchecked_backups` counts the earlier backups of the whole Raft group whose file data the last rehearsal did not check.
+    - `has_sources` is set if the volume may have data that was imported in place.
     """
 
     volume: str
@@ -62,6 +70,7 @@ class VolumeProtection:
     mirror: str = ""
     mirror_note: str = ""
     unchecked_backups: int = 0
+    has_sources: bool = False
 
     @property
     def server_loss_text(self) -> str:
@@ -79,7 +88,7 @@ class VolumeProtection:
 
     @property
     def note(self) -> str:
-        return "; ".join(filter(None, (self.error, self.mirror_note)))
+        return "; ".join(filter(None, (self.error, _LACKS_SOURCES * self.has_sources, self.mirror_note)))
 
     @property
     def rehearsed_text(self) -> str:
@@ -92,6 +101,12 @@ class VolumeProtection:
         if self.earlier_age_s is None:
             return "none yet" if self.interval_s else "off"
         return f"{age_text(self.earlier_age_s)} ago"
+
+
+def sources_warning(volumes: Sequence[str]) -> str:
+    """Return the warning for volumes that have sources."""
+    names = ", ".join(volumes[:_NAMED_MAX]) + (" and others" if len(volumes) > _NAMED_MAX else "")
+    return f"warning: backups and mirrors do not protect data that was imported in place, which these volumes may have: {names}"
 
 
 def _loss_text(seconds: float) -> str:
@@ -118,8 +133,9 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
             ages[0],
             ages[1],
             backup.interval_s,
-            error or backup.error,
+            "; ".join(filter(None, (error or backup.error, _LACKS_DATA * backup.lacks_data))),
             unchecked_backups=status.unchecked_backups,
+            has_sources=backup.has_sources,
         )
         if (cover := site_loss.best_cover(mirrors, backup.volume)) is not None:
             faults = (fault_of(cover.mirror), cover.mirror.lacks.get(backup.volume, ""))
@@ -145,6 +161,9 @@ def problems(group: GroupBackups, in_pods: bool | None = None) -> Iterator[Probl
         advice = "this is normal after a return to an older state; to check a backup, restore it as a new volume"
         yield Problem(ProblemKind.REHEARSAL_INCOMPLETE, "", text, advice, Level.OK)
     for backup in group.volumes:
+        if backup.lacks_data:
+            text = f"volume {backup.volume} has deleted ahead of the backups, so {_LACKS_DATA}"
+            yield Problem(ProblemKind.BACKUP_FAILING, backup.volume, text, "this ends when the backups have caught up")
         if backup.error:
             text = f"volume {backup.volume} gets no earlier backups: {backup.error}"
             yield Problem(
@@ -162,13 +181,14 @@ def _group_problems(group: GroupBackups, in_pods: bool | None = None) -> Iterato
     if status.error or lag_s > LAG_MAX_S:
         reason = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
-            "the leader keeps trying, and meanwhile deletes data only from stores that are full. Every server needs the "
+            "the leader keeps trying, and meanwhile deletes no data. Every server needs the "
             f"store, free space in it, and its credentials ({pods.store_keys(in_pods)})"
         )
         summary = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{summary if status.has_state else 'the backups lack a current state'}: {reason}"
         kind = ProblemKind.BACKUP_FAILING if status.has_state else ProblemKind.BACKUP_MISSING
-        yield status.error or "the backups are behind", Problem(kind, "", text, FREE_SPACE if status.is_full else advice)
+        advice = f"{FREE_SPACE}. {_RELEASE}" if status.is_full else advice
+        yield status.error or "the backups are behind", Problem(kind, "", text, advice)
     elif not status.store and group.volumes:
         volumes = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {volumes} against the loss of the servers"
@@ -191,7 +211,7 @@ def held_deletions(held: admin_pb2.HeldData) -> Problem:
     mirror = held.mirror[:8]
     if not mirror:
         advice = "repair or enlarge their store, or choose another with `keelfs backup setup SERVER --store STORE`"
-        return Problem(ProblemKind.DELETIONS_HELD, "", f"{text} for the backups, which are behind", advice)
+        return Problem(ProblemKind.DELETIONS_HELD, "", f"{text} for the backups, which are behind", f"{advice}. {_RELEASE}")
     advice = (
         "let it catch up; `keelfs mirror status` there says what it waits for. To free the space without it, stop it and run "
         f"`keelfs mirror forget {mirror} SERVER`"

@@ -92,7 +92,7 @@ def why_still_full(
         "in files; remove some": volume.bytes_used,
         "in the trash; empty it with `find MOUNT/.trash -mindepth 3 -delete`": volume.trash_bytes,
         "in snapshots and earlier backups; see `keelfs snapshot list MOUNT --recursive`, and delete some": snapshot_bytes,
-        "queued for deletion; keep the volume mounted for writing, let mirrors catch up, and wait": report.counts[
+        "queued for deletion; keep the volume mounted for writing, let mirrors and backups catch up, and wait": report.counts[
             ObjectKind.QUEUED
         ].bytes,
         "not committed; close those files, or unmount": report.counts[ObjectKind.WRITING].bytes,

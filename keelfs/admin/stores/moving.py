@@ -183,7 +183,7 @@ def _finish(
         def complete(group: AdminClient) -> None:
             if sameness is Sameness.OTHER:
                 _copy(group, name, old)
-            elif lacking := _find_missing_block(group, volume, [store]):
+            elif lacking := find_missing_block(group, volume, [store]):
                 with store_errors(f"{url} lacks blocks, for example {lacking}, and {old} does not work", _BOTH_STAY):
                     _copy(group, name, old)
 
@@ -197,7 +197,7 @@ def _finish(
         sameness = store_owner.compare(store, old, volume)
     client.set_volume(name, json.dumps({"far_store": ""}))
     if sameness is Sameness.OTHER:
-        _withdraw(volume, old)
+        withdraw_notes(volume, old)
         prefix = VolumeSettings.parse(volume.settings_json).prefix or name
         with closing(open_store(old, create=False)) as former:
             is_shared = sharing.last_shared(former, prefix) > 0
@@ -250,7 +250,7 @@ def _require_complete(
     """
     with ExitStack() as stack:
         stores = [store, *(stack.enter_context(closing(open_store(url, create=False))) for url in others)]
-        lacking = _find_missing_block(client.of_volume(volume.name), volume, stores)
+        lacking = find_missing_block(client.of_volume(volume.name), volume, stores)
     if lacking:
         silent = f", and {unknown[0]} does not answer as its store" if unknown else ""
         raise ClientError(
@@ -260,7 +260,7 @@ def _require_complete(
         )
 
 
-def _find_missing_block(client: AdminClient, volume: admin_pb2.Volume, stores: Sequence[ObjectStore]) -> str:
+def find_missing_block(client: AdminClient, volume: admin_pb2.Volume, stores: Sequence[ObjectStore]) -> str:
     """The key of a block that the volume needs and none of the stores has; empty if there is none."""
     settings = VolumeSettings.parse(volume.settings_json)
     volume_id = client.volume(volume.name).id
@@ -385,7 +385,7 @@ def _waits_since(mount: activity_pb2.Mount, since_s: float) -> bool:
     return mount.dirty_bytes > 0 and mount.longest_store_wait_ms > 1000 * (time.monotonic() - since_s)
 
 
-def _withdraw(volume: admin_pb2.Volume, old: str) -> None:
+def withdraw_notes(volume: admin_pb2.Volume, old: str) -> None:
     """Remove this volume's notes about shared objects of other volumes in the old store."""
     settings = VolumeSettings.parse(volume.settings_json)
     with closing(open_store(old, create=False)) as store:

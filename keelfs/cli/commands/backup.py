@@ -21,6 +21,7 @@ from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_from_options
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
+from keelfs.cli.commands.unprotected_data import warn_of_sources
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import override
 from keelfs.config.target import names_volume, volume_of
@@ -120,6 +121,7 @@ def setup(
             reply = backup_setup.change(client, "", b"", say)
         else:
             reply = backup_setup.set_up(client, store or old_settings.store, recovery_key, say)
+            warn_of_sources(client)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
     if reply.groups_behind:
@@ -147,6 +149,7 @@ def run(
             else:
                 if not as_json:
                     say(f"made backup {created[-1].name} of volume {volume_name}")
+        warn_of_sources(client, name)
     if as_json:
         emit_json([describe(backup) for backup in created])
     if failure_count:
@@ -164,10 +167,12 @@ def list_backups(
     """List the backups of a volume, or of all volumes."""
     from keelfs.admin.backup.source import backups, why_unusable
 
-    with _open_archive(source, admin_at, cluster, recovery_key) as (opened, _, uuid):
+    with _open_archive(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
         volume_backups, ending = backups(opened.archive, volume or uuid), opened.archive.ending()
         for reason in why_unusable(opened.archive, volume_backups):
             say(f"warning: {reason}")
+        if client is not None:
+            _warn_of_failed_rehearsals(client)
     records = [describe(backup.about) for backup in volume_backups]
     if ending:
         say(f"warning: the cluster no longer keeps these backups complete: {ending}")
@@ -187,6 +192,14 @@ def list_backups(
         for record in records
     ]
     emit_table("", ("volume", *["uuid"] * is_ambiguous, "backup", "as of (UTC)", "files", "data"), rows)
+
+
+def _warn_of_failed_rehearsals(client: AdminClient) -> None:
+    """Repeat what the last rehearsals have found, because only a replay shows that a backup's metadata is damaged."""
+    with contextlib.suppress(ClientError):  # the list must also work if a Raft group does not answer
+        for group_client in client.each_group().values():
+            if error := group_client.status(brief=True).backup.rehearsal_error:
+                say(f"warning: some of these backups may be unusable, because the last rehearsal has failed: {error}")
 
 
 def verify(
@@ -240,6 +253,10 @@ def verify(
 
 
 def _show_rehearsed(rehearsal: RehearsalReport, prefix: str) -> None:
+    from keelfs.admin.node.protection import sources_warning
+
+    if rehearsal.volumes_with_sources:
+        say(sources_warning(rehearsal.volumes_with_sources))
     for text in rehearsal.warnings:
         say(f"warning: {prefix}{text}")
     if rehearsal.unchecked_backups:
@@ -302,10 +319,12 @@ def restore(
         if data is not None:
             _restore_cluster(opened, data, at, access, group or 0, until_ns, force=force)
             return
-        _restore_volume(opened, volume or uuid or VolumeUrl.parse(url).volume, backup, until_ns, url, at.admin)
+        is_complete = _restore_volume(opened, volume or uuid or VolumeUrl.parse(url).volume, backup, until_ns, url, at.admin)
     from keelfs.cli.commands.loaded_data import require_data
 
     require_data(url, at.admin)
+    if not is_complete:
+        raise typer.Exit(ExitCode.PARTIAL)
 
 
 def time_ns(text: str) -> int:
@@ -319,7 +338,8 @@ def time_ns(text: str) -> int:
     return max(round(when.replace(tzinfo=when.tzinfo or UTC).timestamp() * 1e6) * 1000, 1)
 
 
-def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
+def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> bool:
+    """Restore one volume as a copy. Return False if the backups end much earlier than its changes."""
     from keelfs.admin.backup import volume_restore
     from keelfs.admin.backup.source import select_backup, why_outdated
     from keelfs.cli.commands.loaded_data import report_detached, warn_of_old_access
@@ -329,6 +349,7 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
         say(f"warning: {reason}")
     with cluster_client(url, admin_at) as client:
         outcome = volume_restore.restore(source, selected_backup, until_ns, client, name, byte_progress)
+        warn_of_sources(client, name)
     timestamp, contents = time_text(outcome.wall_ns)[:19], f"{outcome.loaded.nodes} files and directories"
     say(f"volume {name} is a copy of {selected_backup.about.volume} as of {timestamp} UTC: {contents}, no snapshots")
     if outcome.is_filtered:
@@ -338,6 +359,9 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
     report_detached(outcome.loaded.detached)
     warn_of_old_access()
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
+    if outcome.later_change is not None:
+        say(f"warning: {outcome.later_change}")
+    return outcome.later_change is None or not outcome.later_change.is_unusual
 
 
 def _restore_cluster(

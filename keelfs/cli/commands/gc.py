@@ -43,6 +43,10 @@ _MEANING = {
     "leaked": "unused",
     "unknown": "unknown name or number; never removed",
 }
+_RELEASED = (
+    "warning: the volume's mounts now delete the data that was removed so far. If the servers are lost before the backups have "
+    "caught up, a restore brings those files back without their data. Earlier backups stay complete"
+)
 
 
 def gc(
@@ -50,6 +54,14 @@ def gc(
     delete: Annotated[
         bool,
         typer.Option("--delete", help="Delete leaked objects. Exit code 3: space is still not free."),
+    ] = False,
+    ahead_of_backups: Annotated[
+        bool,
+        typer.Option(
+            "--ahead-of-backups",
+            help="With --delete, if the store of the backups is full: also let removed data go that the latest backup still "
+            "needs. Until the backups have caught up, a restore lacks that data.",
+        ),
     ] = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger than this.")] = "1h",
     processes: Annotated[
@@ -67,6 +79,8 @@ def gc(
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
 
+    if ahead_of_backups and not delete:
+        raise ClientError("--ahead-of-backups needs --delete", exit_code=ExitCode.USAGE)
     configure_logs("warning", settings().log_format)
     grpc_engine.ignore_forks()
     older_than_s = parse_long_duration(older_than)
@@ -102,11 +116,14 @@ def gc(
                 # Only the owner may delete: this cluster's metadata does not show which objects another owner needs.
                 take_ownership(client, volume, store)
                 require_undisputed(client, client.volume(volume.name), store)
+                if ahead_of_backups:
+                    say(_RELEASED if client.release_deletions(volume.name) else "no deletions wait for the backups")
+                unfreed = _why_suspect(client, volume.name) if report.counts[garbage.ObjectKind.LEAKED].objects else []
                 for origin, origin_report in findings.items():
-                    if origin_report.leaked:
+                    if origin_report.leaked and not unfreed:
                         deleted = _remove(store, prefixes[origin], origin_report, partial(read_needed, origin))
                         removed = garbage.ObjectCount(removed.objects + deleted.objects, removed.bytes + deleted.bytes)
-                unfreed = _why_unfreed(client, volume, store, report)
+                unfreed += _why_unfreed(client, volume, store, report)
         steps.finish()
     facts = describe(volume.name, report, removed)
     if as_json:
@@ -117,6 +134,16 @@ def gc(
         fail(text)
     if unfreed:
         raise typer.Exit(ExitCode.PARTIAL)
+
+
+def _why_suspect(client: AdminClient, volume: str) -> list[str]:
+    """Return a message if the metadata may have lost references, so that objects which backups need would look leaked."""
+    if not (error := client.of_volume(volume).status(brief=True).backup.rehearsal_error):
+        return []
+    return [
+        f"the leaked objects stay, because the metadata may be damaged, and backups may need them. The last rehearsal of a "
+        f"restore has failed: {error}. Fix that, and run `keelfs backup verify`"
+    ]
 
 
 def _why_unfreed(client: AdminClient, volume: Volume, store: ObjectStore, report: GarbageReport) -> list[str]:

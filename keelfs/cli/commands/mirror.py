@@ -24,6 +24,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
 from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, client_for_node, settings_of
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.unprotected_data import warn_of_sources
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
 from keelfs.protos import changelog_pb2
@@ -103,6 +104,7 @@ def create(
         own_store = mirroring.OwnStore(store, mirror_store.resolve_selections(client, only or ()), adopt) if store else None
         arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store)
         outcome = mirroring.renew(*arguments) if replace else mirroring.create(*arguments)
+        warn_of_sources(client)
     if isinstance(outcome, mirroring.RebuiltMirror):
         _report_renewed(data, node, outcome)
     else:
@@ -170,6 +172,8 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
 
     with cluster_client(server, admin_at) as client:
         statuses = mirrored_groups.group_statuses(client)
+        if all(not isinstance(outcome, ClientError) and outcome.store for outcome in statuses.values()):
+            warn_of_sources(client)  # the status says that the mirror's store has all data
     replies = {
         group: changelog_pb2.MirrorStatusReply(trouble=str(outcome)) if isinstance(outcome, ClientError) else outcome
         for group, outcome in statuses.items()
@@ -235,6 +239,7 @@ def set_store(
 
     with cluster_client(server, admin_at) as client:
         mirrored_groups.set_store(client, "" if store == "none" else store, only or (), adopt=adopt)
+        warn_of_sources(client)
     say(
         "data is read from the source's store"
         if store == "none"

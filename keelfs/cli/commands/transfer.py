@@ -138,6 +138,8 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
         _show(report, seconds, dry_run=options.dry_run)
     if options.exports and report.files[Outcome.COPIED]:
         say("note: objects keep no owner, group, mode, ACL, quota or policy; the bucket decides who can read them")
+    if report.files[Outcome.IN_PLACE]:
+        say("warning: backups and mirrors do not protect data that is imported in place; keep those objects, or use --copy")
     if report.stopped:
         fail(f"stopped early: {report.stopped}. Repeat the command to resume")
     if report.stopped or report.files[Outcome.FAILED]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -287,6 +287,8 @@ def set_volume(
     if not as_json:
         note = "; existing mounts follow when they are mounted again" if acl is not None else ""
         say(f"volume {volume.name} is changed{note}")
+        if add_source:
+            say("warning: backups and mirrors do not protect data that is imported in place")
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
     implied = {"store": store, "capacity_inodes": capacity}
@@ -467,6 +469,7 @@ def destroy_volume(
 
 def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -> int:
     """Delete a destroyed volume's objects, report any that must stay, and return the number deleted. Raises ClientError."""
+    from keelfs.admin.stores.moving import withdraw_notes
     from keelfs.objects import sharing
     from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
@@ -485,6 +488,9 @@ def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -
         say(f"no objects were removed: {owner_error}")
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
+        if settings.previous_store:
+            with suppress(ObjectStoreError):  # that store may be gone, and a note only keeps data
+                withdraw_notes(volume, settings.previous_store)
         with store_errors(), closing(open_store(settings.store_url)) as store:
             if prefixes := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
                 say(f"objects below {', '.join(prefixes)} stay for a copy of the volume, or for the backups of a lost cluster")

@@ -3,6 +3,7 @@
     BACKUPS     version u8 | JSON of BackupSettings, with the key in hexadecimal
     REHEARSAL   version u8 | JSON of a Rehearsal
     BACKUP_LAG  version u8 | JSON of a NoteLag
+    RELEASED    volume u64 -> a counter with a steady time
 
 The settings are part of the catalog, so all Raft groups share them.
 """
@@ -18,7 +19,7 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.context import Context
-from keelfs.core.entry import NoteLag, NoteRehearsal, Result, SetBackups
+from keelfs.core.entry import NoteLag, NoteRehearsal, ReleaseDeletions, Result, SetBackups
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -119,6 +120,19 @@ def decode_lag(value: bytes) -> NoteLag:
         raise CorruptState(f"the lag of the backups cannot be read: {error}") from error
 
 
+def released_ns(txn: ReadTxn, volume: int) -> int:
+    """Return the steady time up to which the volume's queued slices do not wait for the backups, or -1."""
+    value = txn.get(_released_key(volume))
+    try:
+        return -1 if value is None else codec.decode_counter(value) - 1  # a later entry may have the same time
+    except CorruptState:  # fsck reports it
+        return -1
+
+
+def _released_key(volume: int) -> bytes:
+    return keys.RELEASED + volume.to_bytes(8)
+
+
 def unrehearsed_s(now_s: int, *, rehearsed_s: int, since_s: int) -> int:
     """Return the seconds since the last rehearsal, or since backups were set up if there has been none."""
     return max(now_s - (rehearsed_s or since_s), 0)
@@ -165,4 +179,10 @@ def note_lag(txn: WriteTxn, _: Context, op: NoteLag) -> Result:
         )
     elif op.cluster and txn.get(keys.BACKUP_LAG) is not None:
         txn.delete(keys.BACKUP_LAG)
+    return Result()
+
+
+def release_deletions(txn: WriteTxn, ctx: Context, op: ReleaseDeletions) -> Result:
+    """Record that the slices which the volume has queued so far may be deleted without waiting for the backups."""
+    txn.put(_released_key(op.volume), codec.encode_counter(ctx.now_ns))
     return Result()

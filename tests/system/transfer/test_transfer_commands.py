@@ -573,3 +573,17 @@ def test_import_and_export_refuse_the_objects_of_the_volume_itself(site: Site, t
     assert tree(top) == {}
     (top / "file").touch()
     assert "own objects" in site.run("export", top, site.store.url("store/test/x"), code=3)["failures"][0]["why"]
+
+
+@pytest.mark.full
+def test_the_commands_warn_that_data_in_place_is_not_protected(lake: Lake, home: Path) -> None:
+    lake.put("p/file", LARGE)
+    with Cluster(home, env=CREDENTIALS) as cluster:
+        cluster.start()
+        warning = "backups and mirrors do not protect"
+        assert warning in cluster.keelfs("volume", "set", cluster.url, "--add-source", lake.url()).stderr
+        assert warning in cluster.keelfs("import", lake.url("p"), f"{cluster.url}/a").stderr
+        assert warning not in cluster.keelfs("import", lake.url("p"), f"{cluster.url}/b", "--copy").stderr
+        with cluster.mirror("m1", "--store", f"file://{home}/own") as mirror:
+            mirror.server.start()
+            assert warning in mirror.keelfs("mirror", "status", mirror.address, check=False).stderr

@@ -63,13 +63,31 @@ def test_space_can_be_freed_when_the_store_is_full(home: Path, has_backups: bool
         cluster.keelfs("snapshot", "delete", top, "before")
         [backup] = re.findall(r"backup-\w+", cluster.keelfs("snapshot", "list", top).stdout)
         cluster.keelfs("backup", "delete", cluster.url, backup, "--yes")
-        wait_for(lambda: free_bytes(disk) > 11 * MIB, "the objects to be deleted")
+        release = partial(cluster.keelfs, "gc", cluster.url, "--delete", "--ahead-of-backups", check=False)
+        wait_for(lambda: release() and free_bytes(disk) > 11 * MIB, "the objects to be deleted")
         write_and_sync(top / "new", os.urandom(4 * MIB))
         cluster.keelfs("gc", cluster.url, "--delete")
         fill(disk, leave=0)
         cluster.unmount("mnt")
         cluster.keelfs("volume", "destroy", cluster.url, "--yes", "--force")
         assert free_bytes(disk) > 3 * MIB
+
+
+def test_a_plain_gc_keeps_the_data_of_the_latest_backup_in_a_full_store_and_names_the_way_out(home: Path) -> None:
+    with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
+        top = cluster.start_mounted()
+        write_and_sync(top / "old", os.urandom(12 * MIB))
+        with cluster.admin() as client:
+            client.flush_backups()
+        fill(disk, leave=0)
+        (top / "old").unlink()
+        gc = partial(cluster.keelfs, "gc", cluster.url, "--delete", check=False)
+        wait_for(lambda: "--ahead-of-backups" in gc().stderr, "gc to name the way out")
+        status = cluster.keelfs("status", cluster.address, check=False)
+        assert ("--ahead-of-backups" in status.stdout + status.stderr, free_bytes(disk) < MIB) == (True, True)
+        assert "without their data" in gc("--ahead-of-backups").stderr
+        wait_for(lambda: free_bytes(disk) > 11 * MIB, "the objects to be deleted")
+        cluster.keelfs("backup", "verify", cluster.url)
 
 
 def test_delete_commands_report_how_much_space_they_free(home: Path) -> None:

@@ -186,6 +186,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.NoteMirror, st.text(max_size=20), st.text(max_size=20), U64, st.integers(0, 2**62)),
     st.builds(ops.SetBackups, st.text(max_size=20), st.text(max_size=20), st.binary(max_size=32), I64),
     st.builds(ops.NoteLag, st.text(max_size=20), st.integers(0, 2**62), st.booleans()),
+    st.builds(ops.ReleaseDeletions, U32),
     st.builds(ops.NoteRehearsal, *[st.text(max_size=20)] * 3, U32),
     st.builds(ops.ForgetMirror, st.text(max_size=20)),
     st.builds(ops.Fence, U64, st.text(max_size=20), st.text(max_size=20), U64, st.binary(max_size=16), st.text(max_size=20)),

@@ -74,6 +74,7 @@ EXPECTED = {
     "Admin.DeleteBackup": ("", {"uuid": "a", "name": "none"}),
     "Admin.JudgeMarks": ("", VOL),
     "Admin.KeptData": ("", VOL),
+    "Admin.ReleaseDeletions": ("", VOL),
     "Admin.KeptForBackups": ("", VOL),
     "Admin.NoteRehearsal": ("", {}),
     "Admin.BeginLoad": ("", {"name": "loaded"}),

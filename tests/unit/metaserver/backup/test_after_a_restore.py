@@ -233,7 +233,7 @@ async def test_restoring_a_copy_is_refused_during_a_store_move(bucket: Bucket, t
         chosen_backup = source.select_backup(archive, "vol", during)
         outcome = await ask(site, lambda client: volume_restore.restore(archive, chosen_backup, 0, client, "second", silent))
         assert store_owner.store_urls(outcome.loaded.volume) == [new]
-        assert "unless that move has finished" in outcome.loaded.warnings[0]
+        assert not outcome.loaded.warnings
 
 
 @pytest.mark.parametrize("is_interrupted", [True, False])

@@ -1,6 +1,7 @@
 """Objects can be deleted to free space even if the store is so full that it refuses every write.
 
-If the latest backed-up state still refers to such objects, a restore reports the loss (invariant B2).
+If the latest backed-up state still refers to such objects, an administrator must release them, and a restore reports the loss
+(invariant B2).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from keelfs.admin.node import protection
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
 from keelfs.core import keys, reads
@@ -23,7 +25,7 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo, ObjectStoreFull
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.servers.stream_peer import Harness
+from tests.kit.servers.stream_peer import Harness, Peer
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, deletable, flush, remove
 
@@ -49,9 +51,25 @@ async def two_failed_uploads(site: Harness) -> None:
             await flush(site)
 
 
-async def test_deletions_continue_in_a_full_store_and_backups_recover_afterwards(
+async def release(site: Harness, volume: str = "vol") -> bool:
+    return await ask(site, lambda client: client.release_deletions(volume))
+
+
+async def deletable_if_released(site: Harness, peer: Peer) -> list[int]:
+    """Call this repeatedly if a snapshot is being deleted, because that queues its slices in the background."""
+    assert await release(site)
+    return await deletable(peer)
+
+
+async def lacks_data(site: Harness) -> bool:
+    group = protection.of_status(await ask(site, lambda client: client.status()))
+    return group is not None and any("deleted ahead of the backups" in problem.text for problem in protection.problems(group))
+
+
+async def test_deletions_wait_in_a_full_store_until_they_are_released_and_backups_recover_afterwards(
     bucket: Bucket, tmp_path: Path, refused: set[str]
 ) -> None:
+    """Regression: the leader gave up the data of the latest backup without being asked."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         await back_up(site)
@@ -59,10 +77,49 @@ async def test_deletions_continue_in_a_full_store_and_backups_recover_afterwards
         refused.add("/")
         await remove(peer, 1)
         await remove(peer, 2)
+        await two_failed_uploads(site)
+        assert (await deletable(peer), await lacks_data(site)) == ([], False)
+        assert await release(site)
         assert await until(lambda: deletable(peer)) == [second_slice], "the earlier backup keeps the first"
+        assert await lacks_data(site)
         refused.clear()
         await until(lambda: not site.server.leader_state.archiver.error)
         await bucket.assert_restorable(site)
+        assert not await lacks_data(site)
+
+
+@pytest.mark.full
+async def test_a_release_outlasts_its_leader_and_covers_neither_later_removals_nor_other_volumes(
+    bucket: Bucket, tmp_path: Path, refused: set[str]
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await site.make_volume("other", store=bucket.store.url)
+        first_slice = await bucket.write(peer := await site.peer(), 1)
+        await bucket.write(peer, 2)
+        refused.add("/")
+        await remove(peer, 1)
+        assert await release(site, "other")
+        assert not await deletable(peer)
+        assert await release(site)
+        await remove(peer, 2)
+    async with bucket.served(tmp_path / "data", session_ttl_s=2.0) as site:
+        await until(lambda: site.server.leader_state.archiver.stalled)
+        peer = await site.peer()
+        assert await until(lambda: deletable(peer)) == [first_slice]
+
+
+@pytest.mark.full
+async def test_nothing_is_released_unless_the_store_of_the_backups_is_full(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        assert not await release(site)
+        Fault(monkeypatch, "put", "/log/")
+        await remove(peer, 1)
+        with pytest.raises(ClientError, match=r"not known to be full.*the store refuses"):
+            await release(site)
+        assert not await deletable(peer)
 
 
 @pytest.mark.full
@@ -78,6 +135,7 @@ async def test_a_restore_names_the_files_whose_data_is_gone(
         if turns_off:
             await ask(site, lambda client: client.set_backups("", b""))
         await remove(peer, 1)
+        assert await release(site) != turns_off
         assert await until(lambda: deletable(peer)) == [slice_id]
         bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/") if f"/{slice_id}_" in info.key])
     refused.clear()
@@ -104,7 +162,7 @@ async def test_a_new_leader_can_delete_backups_and_volumes_in_a_full_store(
         await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         await ask(site, lambda client: client.delete_backup(admin_pb2.Backup(uuid=bucket.earlier()[0].uuid, name=name)))
         peer = await site.peer()
-        assert await until(lambda: deletable(peer)) == [slice_id]
+        assert await until(lambda: deletable_if_released(site, peer)) == [slice_id]
         await ask(site, lambda client: client.destroy_volume("vol", force=True, begin_only=True))
         await ask(site, lambda client: client.destroy_volume("vol", force=True))
         assert bucket.archive.volumes() == ([], [])
@@ -122,11 +180,11 @@ async def test_a_backup_does_not_block_deletions_if_uploading_its_description_fa
             await back_up(site)
         refused.add("/")
         await remove(peer, 1)
-        assert await until(lambda: deletable(peer)) == [slice_id]
+        assert await until(lambda: deletable_if_released(site, peer)) == [slice_id]
 
 
 @pytest.mark.full
-async def test_deletions_wait_for_a_full_backup_store_unless_the_data_store_is_full_too(
+async def test_deletions_wait_for_a_full_backup_store_that_is_not_the_data_store(
     bucket: Bucket, tmp_path: Path, refused: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.metaserver.leader.held_deletions.USUAL_LAG_S", 0)
@@ -134,7 +192,6 @@ async def test_deletions_wait_for_a_full_backup_store_unless_the_data_store_is_f
     async with bucket.served(tmp_path / "data") as site:
         await ask(site, lambda client: client.set_backups(other.store.url, KEY))
         first_slice = await bucket.write(peer := await site.peer(), 1)
-        second_slice = await bucket.write(peer, 2)
         refused.add(other.store.url)
         await remove(peer, 1)
         assert await until(lambda: ask(site, lambda client: list(client.kept_data("vol").held))) == [
@@ -142,15 +199,9 @@ async def test_deletions_wait_for_a_full_backup_store_unless_the_data_store_is_f
         ]
         await two_failed_uploads(site)
         assert not await deletable(peer)
-        refused.add("/")
-        monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 1.0)
+        assert await release(site)
         assert await until(lambda: deletable(peer)) == [first_slice]
-        refused.remove("/")
-        await let_pass_async(1, "the last test of the store to expire")
-        await two_failed_uploads(site)
-        await remove(peer, 2)
-        await two_failed_uploads(site)
-        assert second_slice not in await deletable(peer)
+        assert not await ask(site, lambda client: list(client.kept_data("vol").held))
 
 
 @pytest.mark.full
