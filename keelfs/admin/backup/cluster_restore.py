@@ -178,14 +178,11 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
             ]
             for group, replay in replays.items()
         }
+        all_data = [volume_data for group_data in data.values() for volume_data in group_data]
         if not options.force:
-            all_data = [volume_data for group_data in data.values() for volume_data in group_data]
             _require_stopped(options, list(replays.values()), all_data, stores)
         for group, replay in replays.items():
-            if not options.until_ns and (later_change := later_changes.find(source, replay)):
-                (report.problems if later_change.is_unusual else report.remarks).append(str(later_change))
-            if names := [item.volume.name for item in data[group] if _settings(item.volume).sources]:
-                report.remarks.append(f"{sources_warning(names)}; check it with `keelfs fsck URL` after the start")
+            _report_gaps(source, options, replay, data[group], report)
             changes = _changes(source, replay, data[group])
             if options.until_ns:
                 revocations = later_revocations.find(archive, replay.store, replay.position)
@@ -203,8 +200,7 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
                 keep_end(archive, group)
         for group, replay in replays.items():
             _check_data(replay, data[group], progress, report)
-        for group_data in data.values():  # last, so that an interrupted restore finds the later changes again
-            _clear_marks(group_data, stores)
+        _clear_marks(all_data, stores)  # last, so that an interrupted restore finds the later changes again
         if any(first.store.scan(keys.MIRRORED_BY)):
             report.remarks.append("the mirrors cannot follow a restored cluster; rebuild each, as its `keelfs status` says")
     for group in further.left_out:
@@ -212,6 +208,20 @@ def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Pro
         report.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
     _finish_directories(options, directories)
     return report
+
+
+def _report_gaps(
+    source: OpenedArchive,
+    options: ClusterRestoreOptions,
+    replay: ArchiveReplay,
+    data: Sequence[_VolumeData],
+    report: RestoredCluster,
+) -> None:
+    """Report what the backups of a Raft group lack: later changes, and data that was imported in place."""
+    if not options.until_ns and (later_change := later_changes.find(source, replay)):
+        (report.problems if later_change.is_unusual else report.remarks).append(str(later_change))
+    if names := [volume_data.volume.name for volume_data in data if _settings(volume_data.volume).sources]:
+        report.remarks.append(f"{sources_warning(names)}; check it with `keelfs fsck URL` after the start")
 
 
 def _finish_directories(options: ClusterRestoreOptions, directories: dict[int, Path]) -> None:

@@ -47,22 +47,21 @@ _RELEASED = (
     "warning: the volume's mounts now delete the data that was removed so far. If the servers are lost before the backups have "
     "caught up, a restore brings those files back without their data. Earlier backups stay complete"
 )
+_AheadOption = Annotated[
+    bool,
+    typer.Option(
+        "--ahead-of-backups",
+        help="With --delete, if the store of the backups is full: also let removed data go that the latest backup still "
+        "needs. Until the backups have caught up, a restore lacks that data.",
+    ),
+]
+_DeleteOption = Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Exit code 3: space is still not free.")]
 
 
 def gc(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume.")],
-    delete: Annotated[
-        bool,
-        typer.Option("--delete", help="Delete leaked objects. Exit code 3: space is still not free."),
-    ] = False,
-    ahead_of_backups: Annotated[
-        bool,
-        typer.Option(
-            "--ahead-of-backups",
-            help="With --delete, if the store of the backups is full: also let removed data go that the latest backup still "
-            "needs. Until the backups have caught up, a restore lacks that data.",
-        ),
-    ] = False,
+    delete: _DeleteOption = False,
+    ahead_of_backups: _AheadOption = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger than this.")] = "1h",
     processes: Annotated[
         int,
@@ -125,7 +124,11 @@ def gc(
                         removed = garbage.ObjectCount(removed.objects + deleted.objects, removed.bytes + deleted.bytes)
                 unfreed += _why_unfreed(client, volume, store, report)
         steps.finish()
-    facts = describe(volume.name, report, removed)
+    _report(describe(volume.name, report, removed), unfreed, delete=delete, as_json=as_json)
+
+
+def _report(facts: dict[str, Any], unfreed: list[str], *, delete: bool, as_json: bool) -> None:
+    """Print the result. Exits with PARTIAL if there are reasons why space was not freed."""
     if as_json:
         emit_json(facts)
     else:

@@ -287,8 +287,6 @@ def set_volume(
     if not as_json:
         note = "; existing mounts follow when they are mounted again" if acl is not None else ""
         say(f"volume {volume.name} is changed{note}")
-        if add_source:
-            say("warning: backups and mirrors do not protect data that is imported in place")
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
     implied = {"store": store, "capacity_inodes": capacity}
@@ -326,7 +324,10 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
             if urls.pop(source_key(url), None) is None:
                 message = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(message, exit_code=ExitCode.USAGE)
-        return list((urls | {source_key(url): url for url in added}).values())
+        urls |= {source_key(url): url for url in added}
+    if added:
+        say("warning: backups and mirrors do not protect data that is imported in place")
+    return list(urls.values())
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
