@@ -77,8 +77,10 @@ async def test_deletions_wait_in_a_full_store_until_they_are_released_and_backup
         refused.add("/")
         await remove(peer, 1)
         await remove(peer, 2)
-        await two_failed_uploads(site)
-        assert (await deletable(peer), await lacks_data(site)) == ([], False)
+        await until(lambda: list(reads.pending_deletions(site.server.store)), "the deletion to be queued")
+        for _ in range(2):  # a mount has asked before the second round of uploads
+            await two_failed_uploads(site)
+            assert (await deletable(peer), await lacks_data(site)) == ([], False)
         assert await release(site)
         assert await until(lambda: deletable(peer)) == [second_slice], "the earlier backup keeps the first"
         assert await lacks_data(site)
