@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -324,7 +324,10 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
             if urls.pop(source_key(url), None) is None:
                 message = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(message, exit_code=ExitCode.USAGE)
-        return list((urls | {source_key(url): url for url in added}).values())
+        urls |= {source_key(url): url for url in added}
+    if added:
+        say("warning: backups and mirrors do not protect data that is imported in place")
+    return list(urls.values())
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
@@ -467,6 +470,7 @@ def destroy_volume(
 
 def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -> int:
     """Delete a destroyed volume's objects, report any that must stay, and return the number deleted. Raises ClientError."""
+    from keelfs.admin.stores.moving import withdraw_notes
     from keelfs.objects import sharing
     from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
@@ -485,6 +489,9 @@ def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -
         say(f"no objects were removed: {owner_error}")
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
+        if settings.previous_store:
+            with suppress(ObjectStoreError):  # that store may be gone, and a note only keeps data
+                withdraw_notes(volume, settings.previous_store)
         with store_errors(), closing(open_store(settings.store_url)) as store:
             if prefixes := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
                 say(f"objects below {', '.join(prefixes)} stay for a copy of the volume, or for the backups of a lost cluster")
