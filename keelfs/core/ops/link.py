@@ -36,7 +36,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
         raise FsError(errno.ENOENT, f"inode {op.ino} is a copy that has no name yet")
     if not inode.nlink and not orphan_mark.decode(txn.get(keys.orphan(op.ino)) or orphan_mark.encode()).unnamed:
         raise FsError(errno.ENOENT, f"inode {op.ino} has no name any more")
-    if inode.parent and txn.get(keys.trash(inode.volume)) is not None and _is_removed(txn, ctx, inode):
+    if _is_removed(txn, ctx, inode):
         raise FsError(errno.ENOENT, f"inode {op.ino} was removed; restore it from the trash")
     if inode.nlink >= NAMES_MAX:
         raise FsError(errno.EMLINK, f"inode {op.ino} has {inode.nlink} names, which is the limit")
@@ -54,4 +54,8 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
 
 
 def _is_removed(txn: ReadTxn, ctx: Context, inode: Inode) -> bool:
-    return bool(inode.flags & TRASHED) or directory.is_removed(txn, inode.volume, ctx.accounting.above(inode.parent))
+    if inode.flags & TRASHED:  # also if the trash was switched off, and has gone before its last files
+        return True
+    if not inode.parent or txn.get(keys.trash(inode.volume)) is None:
+        return False
+    return directory.is_removed(txn, inode.volume, ctx.accounting.above(inode.parent))

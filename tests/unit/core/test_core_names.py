@@ -63,6 +63,19 @@ def test_a_file_in_the_trash_cannot_be_hard_linked() -> None:
     assert script.run(f"link {trashed(script, '/d')}/f /g") == "ENOENT"
 
 
+def test_a_file_that_outlasts_its_trash_cannot_be_hard_linked() -> None:
+    """An expired hour is swept after the trash that was switched off has gone. A link broke invariant I48 then."""
+    script = after("create /f 0644", TRASH)
+    world, ino = script.world, script.world.resolve(trashed(script, "/f"))
+    world.do(e.SetVolume(world.volume, '{"trash_days":0}'))
+    world.waited_ns += 2 * 86_400 * 10**9
+    for _ in ("the hour", "the trash"):
+        world.do(e.Sweep(world.volume, 1, (), 1 << 62))
+    assert script.run("stat /.trash") == "ENOENT"
+    assert world.do(e.Link(ino, world.root, b"g", ROOT)).detail.endswith("was removed; restore it from the trash")
+    assert invariants.check(world.txn) == []
+
+
 @pytest.mark.parametrize("name", [".", ".."])
 def test_dot_and_dotdot_cannot_be_renamed(name: str) -> None:
     script = after("mkdir /d 0755")
