@@ -194,28 +194,37 @@ async def test_a_lost_file_that_stays_open_does_not_end_later_sessions(tmp_path:
 
 
 @pytest.mark.full
-async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path: Path, bucket: Bucket) -> None:
-    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+@pytest.mark.parametrize("remedy", ["rebuild", "promote"])
+async def test_a_writer_at_a_mirror_of_a_restored_source_waits_for_the_administrator(
+    tmp_path: Path, bucket: Bucket, remedy: str
+) -> None:
+    """The mirror has a change that the source has lost. A rebuild loses it too, and a promotion keeps it."""
+    async with AsyncExitStack() as clients, AsyncExitStack() as sources, AsyncExitStack() as mirrors:
         async with bucket.served(tmp_path / "old") as site:
             await flush(site)
             create_mirror_data(site, tmp_path / "mirror")
-            mirror = await servers.enter_async_context(bucket.served(tmp_path / "mirror"))
+            mirror = await mirrors.enter_async_context(bucket.served(tmp_path / "mirror"))
             writer = await connect(mirror, clients)
             await store(log := await open_file(writer, b"log"), 0, b"kept")
             await flush(site)
-            until_ns, session = time.time_ns(), writer.meta.session_id
+            until_ns = time.time_ns()
             await store(log, 4, b"lost")
         await bucket.restore(tmp_path / "new", until_ns=until_ns, force=True)
-        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
-
-        def has_new_session() -> bool:
-            # A mirror that cannot follow its source tries it only briefly for each attach, so one attempt may miss it.
-            if writer.meta.connected and writer.meta.session_id == session:
-                writer.meta.connector.reconnect("the source is back")
-            return writer.meta.session_id not in (0, session)
-
-        await until(has_new_session)
-        assert await refusal(log.write(8, b"more")) == errno.EIO
+        source = await sources.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
+        pending = asyncio.create_task(store(log, 8, b"more"))
+        await until(lambda: mirror.server.leader_state.follower.source_report.needs_copy)
+        assert not pending.done()
+        if remedy == "rebuild":
+            await mirrors.aclose()
+            create_mirror_data(source, tmp_path / "rebuilt")
+            await mirrors.enter_async_context(bucket.served(tmp_path / "rebuilt", listen=mirror.listen))
+            assert await refusal(pending) == errno.EIO
+        else:
+            await sources.aclose()
+            await promote(mirror, force=True)
+            await pending
+            assert await log.read(0, 99) == b"keptlostmore"
+        await clients.aclose()
 
 
 @pytest.mark.full
