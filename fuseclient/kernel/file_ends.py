@@ -34,7 +34,7 @@ from keelfs.fuseclient.kernel.replies import inval_inode
 
 #: How long a step of a round waits after its last event. Changes by other mounts are delayed during that time.
 DEFER_S: Final = 0.4
-_POLL_S: Final = 0.001
+POLL_S: Final = 0.001
 
 
 @dataclass(slots=True)
@@ -60,7 +60,8 @@ class _Round:
     def receive(self, offset: int, pid: int) -> bool:
         """Register the arrival of a READ, which is then no longer awaited or held. Returns whether it is a retry."""
         self.held.pop(offset, None)
-        self.advancing.pop(pid, None)
+        if pid:  # 0 stands for all threads that the mount cannot see, and any of them may still be advancing
+            self.advancing.pop(pid, None)
         self.reading.discard(pid)
         first_callers = {caller for refused, caller in self.refused if offset in refused}
         if first_callers:
@@ -101,7 +102,7 @@ class FileEnds:
     def begin_wait(self, nodeid: int, pid: int) -> None:
         """Record that a READ is waiting for data, so that the round does not mistake the sleeping caller for a finished one."""
         current = self._rounds.get(nodeid)
-        if current is not None and current.advancing.pop(pid, None) is not None:
+        if current is not None and pid and current.advancing.pop(pid, None) is not None:
             current.reading.add(pid)
 
     def may_answer(
@@ -121,7 +122,7 @@ class FileEnds:
         if length == size and end < old_size:
             # A full answer implies no end, and is always safe. But the caller of a retry may reach the end on one of its next
             # pages, so keep the round open for it.
-            if current is not None and is_retry and pid:
+            if current is not None and is_retry:
                 current.advancing[pid] = False
                 if offset not in current.passed:
                     current.passed.add(offset)
@@ -185,4 +186,4 @@ class FileEnds:
             del self._rounds[nodeid]
             self._pages.resume(nodeid)
         else:
-            loop.call_later(_POLL_S, self._poll, nodeid)
+            loop.call_later(POLL_S, self._poll, nodeid)

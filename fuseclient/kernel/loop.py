@@ -123,6 +123,7 @@ class KernelDriver:
         self._notifier = self._ctx.notifier
         self._notifier.files.mountpoint = self._options.mountpoint
         self._old_sizes = self._notifier.ends.old_sizes
+        self._cut_files = self._ctx.cuts.files
         self._invalid = self._notifier.invalid
         self._check_lease = operations.check_lease
         self._read_into(bytearray(BUFFER_BYTES))
@@ -324,9 +325,9 @@ class KernelDriver:
             # Even a result that is ready may have to wait for a page drop. With the new size and the old pages, a program would
             # read zeros in place of appended data (notify.py).
             elif not (self._ctx.pages.busy and self._delay_for_pages(unique, route, ino, request, caller, value)):
-                # If another mount has shortened the file, the kernel may ignore the end that a short READ implies, and return
-                # zeros beyond it. Such a READ is delayed or refused (file_ends.py).
-                checks_end = self._old_sizes and opcode == Opcode.READ
+                # If the file has been shortened, the kernel may ignore the end that a short READ implies, and return zeros
+                # beyond it. Such a READ is delayed or refused (file_ends.py, own_cuts.py).
+                checks_end = (self._old_sizes or self._cut_files) and opcode == Opcode.READ
                 if not checks_end or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
                     reply = route.encode(self._ctx, unique, ino, request, value)
                     now_s = monotonic()  # before sending: the reply wakes the caller, which may preempt us
@@ -425,7 +426,7 @@ class KernelDriver:
             # it, later calls would see it too.
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 ctx = ctx.uncacheable()
-            if self._old_sizes and route.opcode == Opcode.READ:
+            if (self._old_sizes or self._cut_files) and route.opcode == Opcode.READ:
                 value = self._checked_end(unique, route, ino, request, caller, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
@@ -463,9 +464,19 @@ class KernelDriver:
 
         Raises EINTR if the READ is short, and the kernel might ignore the end of file that it implies (file_ends.py).
         """
-        if ino not in self._old_sizes or request.is_direct:
+        if request.is_direct or not (ino in self._old_sizes or ino in self._cut_files):
             return pieces
         length = sum(map(len, pieces))
+        if length < request.size and ino in self._cut_files:
+            unanswered = [pending.future for pending in self._pending.values() if pending.ino == ino and _truncates(pending)]
+            if unanswered or self._ctx.cuts.is_waking(ino):
+                retry = functools.partial(route.call, self._ctx, ino, request, caller)
+                waiting = _call_async(retry, after=self._ctx.cuts.wait(ino, unanswered))
+                self._answer_later(unique, route, ino, request, caller, waiting)
+                return None
+            self._ctx.cuts.forget((ino,))
+        if ino not in self._old_sizes:
+            return pieces
         verdict = self._notifier.ends.may_answer(
             ino, request.offset, request.size, length, caller.pid, is_overtaken=is_overtaken
         )
@@ -672,6 +683,12 @@ class KernelDriver:
 def request_name(opcode: Opcode) -> str:
     """The request's name in statistics."""
     return _SAME_AS.get(opcode, opcode).name.lower()
+
+
+def _truncates(pending: Pending) -> bool:
+    if pending.route.opcode == Opcode.SETATTR:
+        return bool(pending.request.valid & FATTR_SIZE)
+    return pending.route.opcode == Opcode.OPEN and bool(pending.request.flags & os.O_TRUNC)
 
 
 def _may_lock_page(request: codec.Write) -> bool:

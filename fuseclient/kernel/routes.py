@@ -47,6 +47,7 @@ from keelfs.fuseclient.kernel.callers import waits_for_ofd_lock
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, Place, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
+from keelfs.fuseclient.kernel.own_cuts import OwnCuts
 from keelfs.fuseclient.kernel.programs import Programs
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.replies import Replies
@@ -91,6 +92,7 @@ class RouteContext:
         #: dropped.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
         self.truncations = Truncations()
+        self.cuts = OwnCuts(lambda ino: self.notifier.files.start_barrier(ino) is not None)
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_uncacheable = False
         # There are three encoders, which let the kernel cache nothing, only attributes, or both names and attributes.
@@ -167,6 +169,8 @@ class RouteContext:
         if evicted:
             if self.set_id:
                 self.set_id.difference_update(evicted)
+            if self.cuts.files:
+                self.cuts.forget(evicted)
             self.notifier.forget(evicted)
             self.dentries.note_evicted(len(evicted))
             self.operations.forget(evicted)
@@ -399,6 +403,8 @@ def _setattr(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> A
 
 def _change_attributes(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     valid = r.valid & _NOT_A_CHANGE
+    if valid & FATTR_SIZE:
+        ctx.cuts.begin(ino, caller.pid)
     if valid & FATTR_SIZE and _clears_set_id(ctx, ino, caller):
         valid |= FATTR_KILL_SUIDGID
     changes = AttrChanges(
@@ -462,6 +468,8 @@ def _statfs(ctx: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
 
 def _open(ctx: RouteContext, ino: int, r: codec.Open, caller: Caller) -> Any:
     flags = r.flags
+    if flags & os.O_TRUNC:
+        ctx.cuts.begin(ino, caller.pid)
     if r.open_flags & p.OPEN_KILL_SUIDGID or (flags & os.O_TRUNC and _clears_set_id(ctx, ino, caller)):
         flags |= OPEN_KILL_PRIV
     opening = ctx.operations.io.open(ino, flags, caller)
@@ -482,6 +490,8 @@ def _read(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
 
 
 def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
+    if ino in ctx.cuts.files:
+        ctx.cuts.note_handle(ino, r.fh)
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
@@ -494,6 +504,8 @@ _KILL_PRIV_FLAGS: Final = p.WRITE_KILL_SUIDGID | p.WRITE_CACHE
 
 
 def _flush(ctx: RouteContext, ino: int, r: codec.Flush, caller: Caller) -> Any:
+    if ino in ctx.cuts.files:
+        ctx.cuts.note_handle(ino, r.fh)
     return ctx.operations.locks.flush(ino, r.fh, r.lock_owner)
 
 
@@ -687,6 +699,7 @@ def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, a
     ctx.set_id.discard(attr.ino)
     ctx.notifier.owners.forget((attr.ino,))
     if r.valid & FATTR_SIZE:
+        ctx.cuts.note_answer(ino, None)
         ctx.operations.io.note_resized(ino, size_of(attr))
     return _attr(ctx, unique, ino, r, attr)
 
@@ -752,6 +765,12 @@ def _copied(reply: Callable[[int, int], bytes]) -> Encode:
         return reply(unique, count)
 
     return encode
+
+
+def _opened(ctx: RouteContext, unique: int, ino: int, r: codec.Open, file: Opened) -> Reply:
+    if r.flags & os.O_TRUNC:
+        ctx.cuts.note_answer(ino, file.fh)
+    return replies.opened(unique, file)
 
 
 def _opened_directory(ctx: RouteContext, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
@@ -833,7 +852,7 @@ _TABLE: Final[tuple[tuple[Opcode, Call, Encode, OnSignal, Undo | None], ...]] = 
     (Opcode.RENAME, _rename, _renamed, _LINGERS, None),
     (Opcode.RENAME2, _rename, _renamed, _LINGERS, None),
     (Opcode.LINK, _link, _entry, _LINGERS, _forget_entry),
-    (Opcode.OPEN, _open, _from_value(replies.opened), _LINGERS, close_file),
+    (Opcode.OPEN, _open, _opened, _LINGERS, close_file),
     (Opcode.READ, _read, _data, _LEAVES, None),
     (Opcode.WRITE, _write, _written, _LEAVES, None),
     (Opcode.STATFS, _statfs, _from_value(replies.statfs), _LEAVES, None),
@@ -873,9 +892,9 @@ def _file_of(ino: int, r: Any, attr: Attr | None) -> int:
 #: By opcode: a function that returns the file whose old pages must be dropped before the answer is sent (notify.py). Answers
 #: that contain a file's size wait for the drop. Opens wait too: the kernel sends a GETATTR next, and would ignore its answer if
 #: the drop arrived meanwhile. A truncation must not wait: until it is answered, the kernel holds back dirty pages, which would
-#: block the drop. Listings need not wait, because they omit the attributes of such files.
+#: block the drop, as would the READs that wait for it (own_cuts.py). Listings omit the attributes of such files instead.
 AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
-    Opcode.OPEN: lambda ino, r, file: ino,
+    Opcode.OPEN: lambda ino, r, file: 0 if r.flags & os.O_TRUNC else ino,
     Opcode.CREATE: lambda ino, r, created: created[0].ino,
     Opcode.LINK: _file_of,
     Opcode.LOOKUP: _file_of,

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import errno
 import inspect
 import mmap
 import os
 import stat
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -21,7 +23,8 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.fuseclient.kernel import file_ends, invalid_inodes, loop
+from keelfs.base.errors import FsError
+from keelfs.fuseclient.kernel import file_ends, invalid_inodes, loop, own_cuts
 from keelfs.fuseclient.kernel.replies import inval_inode
 from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import let_pass, wait_for
@@ -418,3 +421,89 @@ def test_a_file_that_grows_during_a_read_is_not_read_twice(mnt: LiveMount, file:
             assert not mnt.toy.kernel.ends.is_deferred(ino)
         assert first.result() == NEW[:2]
         assert not mnt.toy.kernel.ends.is_deferred(ino)
+
+
+def cut_by_open(file: Path) -> None:
+    os.close(os.open(file, os.O_WRONLY | os.O_TRUNC))
+
+
+#: The operation that truncates, a call that causes it, and the size that remains.
+CUTS: dict[str, tuple[str, Callable[[Path], None], int]] = {
+    "truncate": ("setattr", lambda file: os.truncate(file, 2), 2),
+    "open": ("open", cut_by_open, 0),
+}
+
+
+def has_got_read(mnt: LiveMount) -> bool:
+    return bool(mnt.on_loop(mnt.stats).get("read"))
+
+
+@pytest.mark.parametrize("is_visible", [True, False], ids=["visible", "pod"])
+@pytest.mark.parametrize("how", CUTS)
+def test_a_read_gets_no_zeros_while_its_own_mount_truncates_the_file(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, how: str, is_visible: bool
+) -> None:
+    """Regression: until the truncation returned, the kernel padded the shortened file to its old size."""
+    operation, cut, size = CUTS[how]
+    if is_visible:
+        monkeypatch.setattr(file_ends, "DEFER_S", DEADLINE_S / 4)
+    else:
+        monkeypatch.setattr(file_ends, "DEFER_S", 2)
+        monkeypatch.setattr(own_cuts, "is_busy", lambda pid: True)
+    old = mnt.toy.attr(mnt.toy.nodes[file.stat().st_ino])
+    with open(file, "rb", buffering=0) as reader, ThreadPoolExecutor(1) as thread:
+        os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with stalled(mnt, operation, lambda: cut(file)), pytest.MonkeyPatch.context() as patched:
+            patched.setattr(mnt.toy, "getattr", lambda ino, fh: old)  # the servers have not answered yet
+            read = thread.submit(lambda: [pread(reader.fileno(), length, 0) for length in (len(OLD), 100)])
+            wait_for(lambda: has_got_read(mnt) and (read.done() or mnt.stats()["in_flight"] == 2), "the read")
+        assert read.result() == [OLD[:size]] * 2
+
+
+def test_a_read_that_has_waited_for_a_failed_truncation_gets_the_whole_file(mnt: LiveMount, file: Path) -> None:
+    node, may_fail = mnt.toy.nodes[file.stat().st_ino], threading.Event()
+
+    async def fail(*arguments: object) -> None:
+        mnt.toy.truncate(node, 0)
+        await asyncio.to_thread(may_fail.wait, DEADLINE_S)
+        node.data[:], node.size = OLD, len(OLD)
+        raise FsError(errno.EPERM)
+
+    mnt.toy.setattr = fail
+    with open(file, "rb", buffering=0) as reader, ThreadPoolExecutor(2) as threads:
+        os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        cut = threads.submit(os.truncate, file, 0)
+        wait_for(lambda: not node.size, "the truncation")
+        read = threads.submit(pread, reader.fileno(), len(OLD), 0)
+        wait_for(lambda: has_got_read(mnt), "the read")
+        may_fail.set()
+        assert (read.result(), type(cut.exception())) == (OLD, PermissionError)
+
+
+@pytest.mark.parametrize("how", CUTS)
+def test_a_read_that_waits_for_a_truncation_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path, how: str) -> None:
+    """The truncation may be waiting for another mount's change, and that change for the acknowledgement."""
+    (operation, cut, _), ino = CUTS[how], file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader, ThreadPoolExecutor(1) as thread:
+        os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with stalled(mnt, operation, lambda: cut(file)) as cutting:
+            thread.submit(pread, reader.fileno(), 1, 0)
+            wait_for(lambda: has_got_read(mnt), "the read")
+            change(mnt, ino, NEW)
+            acknowledge(mnt, ino)
+            released_s = time.monotonic()
+        assert cutting.done()
+        assert time.monotonic() - released_s < loop._PAGE_DROP_TIMEOUT_S / 2
+
+
+@pytest.mark.parametrize("how", CUTS)
+def test_a_pod_reads_at_once_after_its_truncation_has_returned(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    monkeypatch.setattr(own_cuts, "is_busy", lambda pid: True)
+    CUTS[how][1](file)
+    with open(file, "ab") as appender:
+        appender.write(NEW)
+    assert file.read_bytes().endswith(NEW)
+    assert has_got_read(mnt)

@@ -67,3 +67,15 @@ async def test_rereading_one_page_does_not_keep_the_new_eof_of_a_file_deferred(m
     ends.changed(NODE, 100 * PAGE)
     assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False
     await until(lambda: ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True and not ends.is_deferred(NODE))
+
+
+async def test_the_round_waits_for_a_reader_that_the_mount_cannot_see(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: in a pod, the round ended with the first retry, so the program got EINTR for its last page."""
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    ends = FileEnds(Mock())
+    ends.changed(NODE, 100 * PAGE)
+    assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, 0) is False  # the read-ahead
+    assert ends.may_answer(NODE, 0, PAGE, PAGE, 0) is True
+    for _ in range(3):
+        await ends._rounds[NODE].next_poll
+    assert ends.may_answer(NODE, PAGE, PAGE, 1, 0) is True
