@@ -61,5 +61,5 @@ class OwnCuts:
         """Wait for these truncations of a file, and until the kernel has its new size."""
         if unanswered:
             await asyncio.wait(unanswered)
-        while self.is_waking(ino):
+        while self.is_waking(ino):  # noqa: ASYNC110  # the kernel reports nothing
             await asyncio.sleep(file_ends.POLL_S)

@@ -278,6 +278,28 @@ def test_a_reader_gets_no_zeros_after_another_mount_truncates_the_file(cluster: 
         assert contents == data[:size]
 
 
+def test_readers_get_no_zeros_while_their_own_mount_rewrites_the_file(here: Path) -> None:
+    path, is_done = here / "f", threading.Event()
+    path.write_bytes(b"x" * 8000)
+
+    def rewrite() -> None:
+        try:
+            for _ in range(ROUNDS):
+                with open(path, "r+b") as file:
+                    file.seek(file.truncate(5000))
+                    file.write(b"x" * 3000)
+        finally:
+            is_done.set()
+
+    def read() -> None:
+        with open(path, "rb", buffering=0) as file:
+            while not is_done.is_set():
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                assert 0 not in os.pread(file.fileno(), 1000, 6000)
+
+    run_concurrently(rewrite, read, read)
+
+
 @pytest.mark.parametrize(("options", "target"), [((), "first"), (("--entry-cache", "0"), "third")], ids=["back", "uncached"])
 def test_a_directory_that_another_mount_has_moved_can_be_renamed(
     cluster: Cluster, here: Path, options: tuple[str, ...], target: str

@@ -15,7 +15,6 @@ import mmap
 import os
 import stat
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -455,6 +454,7 @@ def test_a_read_gets_no_zeros_while_its_own_mount_truncates_the_file(
         os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         with stalled(mnt, operation, lambda: cut(file)), pytest.MonkeyPatch.context() as patched:
             patched.setattr(mnt.toy, "getattr", lambda ino, fh: old)  # the servers have not answered yet
+            mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(old.ino, data=False))  # the second read asks for the size
             read = thread.submit(lambda: [pread(reader.fileno(), length, 0) for length in (len(OLD), 100)])
             wait_for(lambda: has_got_read(mnt) and (read.done() or mnt.stats()["in_flight"] == 2), "the read")
         assert read.result() == [OLD[:size]] * 2
@@ -481,8 +481,11 @@ def test_a_read_that_has_waited_for_a_failed_truncation_gets_the_whole_file(mnt:
 
 
 @pytest.mark.parametrize("how", CUTS)
-def test_a_read_that_waits_for_a_truncation_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path, how: str) -> None:
+def test_a_read_that_waits_for_a_truncation_does_not_block_the_acknowledgement(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
     """The truncation may be waiting for another mount's change, and that change for the acknowledgement."""
+    monkeypatch.setattr(loop, "_PAGE_DROP_TIMEOUT_S", 3600)  # nor may the truncation wait for the drop that the read blocks
     (operation, cut, _), ino = CUTS[how], file.stat().st_ino
     with open(file, "rb", buffering=0) as reader, ThreadPoolExecutor(1) as thread:
         os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -491,9 +494,7 @@ def test_a_read_that_waits_for_a_truncation_does_not_block_the_acknowledgement(m
             wait_for(lambda: has_got_read(mnt), "the read")
             change(mnt, ino, NEW)
             acknowledge(mnt, ino)
-            released_s = time.monotonic()
-        assert cutting.done()
-        assert time.monotonic() - released_s < loop._PAGE_DROP_TIMEOUT_S / 2
+        assert cutting.exception() is None
 
 
 @pytest.mark.parametrize("how", CUTS)
