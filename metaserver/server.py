@@ -59,7 +59,7 @@ from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.port import dashboard_process, descriptors, health
 from keelfs.metaserver.port.health import HealthService
 from keelfs.metaserver.port.ports import Ports, ServedAddresses
-from keelfs.metaserver.replica import waivers
+from keelfs.metaserver.replica import upgrade, waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.replica.replication import NodeReplicator, replication_for
@@ -95,7 +95,7 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
     match error:
         case ServerError():
             return error
-        case LogCorrupt() | StoreCorrupt() | StoreVersion():
+        case LogCorrupt() | StoreCorrupt() | StoreVersion() | mirror.PartialMirror():
             return ServerError(f"the data in {config.data_dir} cannot be used: {error}", ServerExitCode.CORRUPT)
         case EntryFailed():
             return ServerError(str(error), ServerExitCode.CORRUPT)
@@ -196,6 +196,9 @@ class Server:
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
+        # Check the other Raft groups too, because 0.4.0 could no longer start them once the first one is upgraded.
+        for group_directory in (directory, *directory.glob("groups/*")):
+            upgrade.require_clean_stop(group_directory)
         # Free a part of the reserved disk space (the ballast), so that the server can start on a full disk. It is reserved
         # again later.
         Ballast(directory, self.config.reserve_bytes).release_for_emergency()

@@ -803,6 +803,7 @@ class ArchivedBase(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
+    IS_REPLAYABLE_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     """The chain digest of the state."""
     next_slice: _builtins.int
@@ -821,6 +822,8 @@ class ArchivedBase(_message.Message):
     """The admin addresses of that cluster's nodes."""
     store: _builtins.str
     """The URL of the store to which it was written."""
+    is_replayable: _builtins.bool
+    """False only in the bases of 0.4.0, whose timelines no later release continues."""
     def __init__(
         self,
         *,
@@ -833,10 +836,11 @@ class ArchivedBase(_message.Message):
         cluster_id: _builtins.str = ...,
         admins: _builtins.str = ...,
         store: _builtins.str = ...,
+        is_replayable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "store", b"store", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "is_replayable", b"is_replayable", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "store", b"store", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1641,7 +1645,6 @@ class ReportRequest(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     ANNOUNCED_FIELD_NUMBER: _builtins.int
-    IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
@@ -1669,8 +1672,6 @@ class ReportRequest(_message.Message):
     """An ID that all Raft groups of the mirror share: the cluster ID with which its first group was created."""
     announced: _builtins.bool
     """Whether it is being created, and its server has not reported yet."""
-    in_part: _builtins.bool
-    """Whether it has only some volumes. Only mirrors of version 0.4.0 report this."""
     own_store: _builtins.bool
     """Whether it has its own store."""
     trouble: _builtins.str
@@ -1707,7 +1708,6 @@ class ReportRequest(_message.Message):
         through: _builtins.str = ...,
         site: _builtins.str = ...,
         announced: _builtins.bool = ...,
-        in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
         incomplete: _abc.Iterable[_builtins.int] | None = ...,
@@ -1720,7 +1720,7 @@ class ReportRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "cluster", b"cluster", "covers", b"covers", "health", b"health", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "metadata_index", b"metadata_index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "problem", b"problem", "site", b"site", "source_cluster", b"source_cluster", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "announced", b"announced", "cluster", b"cluster", "covers", b"covers", "health", b"health", "incomplete", b"incomplete", "index", b"index", "metadata_index", b"metadata_index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "problem", b"problem", "site", b"site", "source_cluster", b"source_cluster", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -529,7 +529,6 @@ class Attached(_message.Message):
     PORT_SHIFT_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
-    MOVES_COOKIES_FIELD_NUMBER: _builtins.int
     GONE_BACK_FIELD_NUMBER: _builtins.int
     STAND_IN_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
@@ -576,8 +575,6 @@ class Attached(_message.Message):
     """The approximate number of the leader's sessions. A new leader needs time to resume them all."""
     proxied: _builtins.bool
     """This stream passes through a proxy."""
-    moves_cookies: _builtins.bool
-    """The state has format 9, in which a name gets a new cookie when a rename replaces its file. Listings then have no fixed end."""
     gone_back: _builtins.bool
     """The state's history lacks Attach.position. The client forgets that position, and refuses writes through its open files."""
     stand_in: _builtins.bool
@@ -612,13 +609,12 @@ class Attached(_message.Message):
         port_shift: _builtins.int = ...,
         sessions: _builtins.int = ...,
         proxied: _builtins.bool = ...,
-        moves_cookies: _builtins.bool = ...,
         gone_back: _builtins.bool = ...,
         stand_in: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "gone_back", b"gone_back", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "moves_cookies", b"moves_cookies", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "stand_in", b"stand_in", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "gone_back", b"gone_back", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "stand_in", b"stand_in", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4575,9 +4571,7 @@ class Response(_message.Message):
     applied: _builtins.bool
     """The change GetAttr.unanswered_seq has succeeded in the state from which `attr` was read."""
     next_cookie: _builtins.int
-    """The cookie of the directory's next new entry. A listing ends before the value on its first page.
-    0 means that the listing has no fixed end; see Attached.moves_cookies.
-    """
+    """The cookie of the directory's next new entry. A listing ends before the value on its first page."""
     mark_position: _builtins.bytes
     """The volume's position, for a new mark. Empty if it has none."""
     mark_turn: Global___MarkTurn.ValueType

@@ -31,6 +31,7 @@ class LogEntry(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     WALL_NS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    IS_REPLAYABLE_FIELD_NUMBER: _builtins.int
     now_ns: _builtins.int
     """The steady time, which the proposer sets once."""
     volume: _builtins.int
@@ -39,6 +40,8 @@ class LogEntry(_message.Message):
     """The proposer's time of day, which files get. 0 means the same as `now_ns`."""
     epoch: _builtins.int
     """The random number of the proposer's leadership. 0 if the entry has no position in history, as a mirror's own entries."""
+    is_replayable: _builtins.bool
+    """False only in the entries of 0.4.0, whose rules no later release has."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
         """The operations."""
@@ -51,10 +54,11 @@ class LogEntry(_message.Message):
         volume: _builtins.int = ...,
         wall_ns: _builtins.int = ...,
         epoch: _builtins.int = ...,
+        is_replayable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "items", b"items", "now_ns", b"now_ns", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "is_replayable", b"is_replayable", "items", b"items", "now_ns", b"now_ns", "volume", b"volume", "wall_ns", b"wall_ns"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1840,7 +1844,6 @@ class NoteMirror(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     ANNOUNCED_FIELD_NUMBER: _builtins.int
-    IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
@@ -1858,8 +1861,6 @@ class NoteMirror(_message.Message):
     """Identifies the mirror across all its Raft groups."""
     announced: _builtins.bool
     """It is being created, and its server has not reported yet."""
-    in_part: _builtins.bool
-    """It has only some volumes. Only mirrors of version 0.4.0 report this."""
     own_store: _builtins.bool
     """It has an object store of its own."""
     @_builtins.property
@@ -1880,14 +1881,13 @@ class NoteMirror(_message.Message):
         node: _builtins.str = ...,
         site: _builtins.str = ...,
         announced: _builtins.bool = ...,
-        in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
         incomplete: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,7 +10,6 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.base.errors import ClientError
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 _DIRECTORY: Final = b"passthrough"
@@ -49,13 +48,8 @@ class PassthroughNotes:
         return None if path is None else Path(os.fsdecode(path))
 
     def copies(self) -> dict[int, CopyRecord]:
-        """The records of the copies that earlier workers have made, by inode. Raises ClientError for those of 0.4.0."""
-        values = self._numbered(_COPY)
-        if any(len(value) != _COPY_VALUE.size for value in values.values()):
-            raise ClientError(
-                "cannot continue this mount, because 0.4.0 has made its passthrough copies. Unmount, and mount again"
-            )
-        return {ino: CopyRecord._make(_COPY_VALUE.unpack(value)) for ino, value in values.items()}
+        """The records of the copies that earlier workers have made, by inode."""
+        return {ino: CopyRecord._make(_COPY_VALUE.unpack(value)) for ino, value in self._numbered(_COPY).items()}
 
     def handles(self) -> list[tuple[int, int, int]]:
         """The handles of earlier workers, each with its inode, and its backing file or 0."""

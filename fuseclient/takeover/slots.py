@@ -28,7 +28,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 5
 SLABS_MAX: Final = 512
 MISSING: Final = -1  # the slot of a record for which there was no room
 
@@ -224,7 +224,7 @@ def _require_readable(fd: int, path: Path) -> None:
     if magic == _MAGIC and version != FORMAT_VERSION:
         raise ClientError(
             f"{path} has format {version}, and this release of KeelFS reads format {FORMAT_VERSION}; "
-            "continue the mount with the release that wrote it"
+            "continue the mount with the release that wrote it. To change the release, unmount and mount again"
         )
     if magic != _MAGIC or os.fstat(fd).st_size != _FILE_BYTES:
         raise DamagedRecords("it is not a file of takeover records, or was truncated")

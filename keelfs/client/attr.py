@@ -18,7 +18,6 @@ from keelfs.core.inode import acl
 from keelfs.protos.attr_layout import ACL_IDS, ATTR, ATTR_BYTES, ATTRIBUTES_SHIFT, JUNCTION, NO_XATTRS, ONLY_ACLS, TRASHED
 
 NS: Final = 1_000_000_000
-_UNKNOWN_ACL: Final = -1  # a server of 0.4.0 sends no IDs, and no cache has this one
 
 _U64: Final = struct.Struct("<Q")
 _U32: Final = struct.Struct("<I")
@@ -152,7 +151,7 @@ def has_only_acls(attr: Attr) -> bool:
 def acl_id_of(attr: Attr, name: bytes) -> int:
     """Return the ID of the inode's access or default ACL, by the name of its attribute. 0 means that there is none."""
     if len(attr.raw) < ATTR_BYTES + ACL_IDS.size:
-        return 0 if lacks_xattrs(attr) else _UNKNOWN_ACL
+        return 0
     return int(ACL_IDS.unpack_from(attr.raw, ATTR_BYTES)[acl.NAMES.index(name)])
 
 

@@ -75,7 +75,7 @@ class NoteRehearsal(Op):
     unchecked_backups: int
 
 
-@operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=10,
+@operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume="none", sent=None)  # fmt: skip
 class NoteLag(Op):
     """Tell the next leader that the backups of `cluster` lack the changes since the time of day `since_ns`, or none if it is 0.
@@ -179,7 +179,6 @@ class NoteMirror(Op):
     # The fields of positions.Holdings:
     site: str = ""
     announced: bool = False
-    in_part: bool = False
     own_store: bool = False
     covers: tuple[str, ...] = ()
     incomplete: tuple[int, ...] = ()

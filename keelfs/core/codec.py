@@ -21,7 +21,7 @@ from keelfs.core.result import Result
 
 VERSION: Final = 1
 #: The initial format of a state (keys.FORMAT, cluster/formats.py).
-FORMAT_VERSION: Final = 9
+FORMAT_VERSION: Final = 10
 MARK: Final = b"\x01"
 
 _NS: Final = 1_000_000_000

@@ -31,7 +31,7 @@ class CloseSession(Op):
 
 
 @operation("note_session", "ops.session.note_session", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
-    visible=False, since=10, volume="of_session", sent=None)  # fmt: skip
+    visible=False, since=0, volume="of_session", sent=None)  # fmt: skip
 class NoteSession(Op):
     """Record a session's timers, so that the next leader does not start them again (SessionTimers)."""
 

@@ -20,8 +20,6 @@ Rules
 Not protected
  - Changes that have no mark yet.
  - An original that has not changed since it was cloned: the clone has all its marks, and deletes until the original checks.
-
-To release 0.4.0, a mark is a note that shares no slice (sharing.py).
 """
 
 from __future__ import annotations

@@ -131,14 +131,13 @@ class Forwarding(AdminPortService):
             except TimeoutError as error:
                 raise _NotSent from error
             except CallFailed as error:
-                raise (_refusal(error) if error.reason == "denied" else _NotSent(str(error))) from error
+                raise (_refusal(error) if error.reason in ("denied", "protocol") else _NotSent(str(error))) from error
             if self._leadership.leader_state is not state:
                 raise not_leader(self.leader_admin())
             try:
                 reply, *receipt = await owner.call_serialized(path, request, metadata)
             except CallFailed as error:
-                is_old = error.reason == "unauthenticated" and (relay.TOKEN_KEY, relay.NO_TOKEN) in metadata
-                if is_old or error.code is grpc.StatusCode.UNIMPLEMENTED:
+                if error.code is grpc.StatusCode.UNIMPLEMENTED:
                     message = f"the source does not accept this call from a mirror; upgrade its servers, or ask {record.source}"
                     raise AdminError(errno.ENOSYS, "refused", message) from error
                 raise _refusal(error) from error
@@ -160,8 +159,8 @@ class Forwarding(AdminPortService):
 
 def _client_metadata(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return the metadata that names a caller to the owner. A dashboard's visitor is named like any other caller."""
-    authorization = relay.NO_TOKEN if caller.token is None else metadata[relay.TOKEN_KEY]
-    return [(relay.CLIENT_KEY, relay.describe(caller)), (relay.TOKEN_KEY, authorization)]
+    token = [] if caller.token is None else [(relay.TOKEN_KEY, metadata[relay.TOKEN_KEY])]
+    return [(relay.CLIENT_KEY, relay.describe(caller)), *token]
 
 
 def _refusal(error: CallFailed) -> Exception:

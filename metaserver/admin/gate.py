@@ -54,6 +54,7 @@ from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.call_shares import CallShares
 from keelfs.metaserver.resources import ServerResources
+from keelfs.protocol import releases
 from keelfs.protocol.cursors import Refusal
 from keelfs.protos import admin_pb2, decoding
 from keelfs.protos.referral import RELAY
@@ -106,12 +107,14 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
         if handler is None:
             with connection.holding(0):
-                await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this server has no such method")
+                await context.abort(grpc.StatusCode.UNIMPLEMENTED, releases.NO_METHOD, (releases.TRAILER,))
         raw = b"" if handler.request_streaming else await context.read()
         method, caller = path.rpartition(".")[2].replace("/", "."), connection.caller
         metadata = dict(context.invocation_metadata() or ())
         try:
             with contextlib.ExitStack() as cleanup:
+                if _is_of_old_release(method, metadata):
+                    raise AdminError(errno.EPROTO, "protocol", releases.OLD_CALLER)
                 request = (
                     _decode_each(method, handler, requests) if handler.request_streaming else _decode(method, handler, raw)
                 )
@@ -180,8 +183,6 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def _authenticate(self, caller: RemoteCaller, authorization: str | None, volume: str) -> RemoteCaller:
         """Return the bearer of the call's token, or `caller` if there is no token. Raises Unauthenticated, AdminError."""
-        if caller.mirror is not None and authorization == relay.NO_TOKEN:
-            authorization = None
         if authorization is None and (caller.name or caller.insecure):
             return caller
         scheme, _, token = (authorization or "").partition(" ")
@@ -348,6 +349,15 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 async def _decode_each(method: str, handler: Any, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
     async for raw in requests:
         yield _decode(method, handler, raw)
+
+
+def _is_of_old_release(method: str, metadata: Mapping[str, str]) -> bool:
+    """Whether a call comes from a command or a mirror of 0.4.0. Programs that use the public API name no protocol either.
+
+    A source of any release must learn that a mirror has replaced it, or both would accept changes.
+    """
+    is_ours = RELAY[0] in metadata or method == "Changelog.Follow" or method.startswith("Mirror.")
+    return is_ours and method != "Mirror.Standing" and releases.AGENT not in metadata.get("user-agent", "")
 
 
 def _decode(method: str, handler: Any, raw: Any) -> Any:

@@ -32,9 +32,6 @@ CALLER_KEY: Final = "keelfs-caller"  # the original caller's address, a space, a
 CLIENT_KEY: Final = "keelfs-client"  # the same of a mirror's client, in a call that the mirror forwards (forwarding.py)
 POSITION_KEY: Final = "keelfs-mirror-position"  # that mirror's position in history, in hexadecimal
 TOKEN_KEY: Final = "authorization"
-#: The value of TOKEN_KEY in a forwarded call without a token. An older server refuses it. That server ignores CLIENT_KEY, so it
-#: would otherwise run the call under the mirror's own grants.
-NO_TOKEN: Final = "Forwarded"
 HOPS_KEY: Final = "keelfs-hops"  # one character for each node that has relayed the call
 HOPS_MAX: Final = 3  # to the first Raft group, to the volume's group, and to its leader
 _CHECK_S: Final = 0.25

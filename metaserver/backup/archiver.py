@@ -4,7 +4,7 @@ Rules:
 
 - The upload position is kept only in the store. A new leader reads it there, and so does this leader after any failure.
 - The newest timeline is continued only by its own Raft cluster, at the store URL where it was written, and only if the local
-  changelog continues it. Otherwise a new timeline begins.
+  changelog continues it. Otherwise, or if 0.4.0 has written it, a new timeline begins.
 - A log entry that encounters or repairs damage ends the timeline. The base may be older than the damage, so replaying the entry
   on that base could give a different result. The entry's changelog record is flagged and never uploaded to that timeline, so
   the next leader also finds the flag and begins a new timeline.
@@ -40,7 +40,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers
-from keelfs.core.cluster import backups, formats, mirror, succession
+from keelfs.core.cluster import backups, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -347,7 +347,7 @@ class Archiver:
             is_outdated = abs(note.since_ns - last.since_ns) > NOTE_LAG_S * 1e9 or note.has_state != last.has_state
             # The note of another cluster would mislead that one if it became the owner again.
             is_foreign = noted is None and self._txn.get(keys.BACKUP_LAG) is not None
-            if (is_outdated or is_foreign) and self.owns_data() and formats.of_state(self._txn) >= formats.LAG_NOTES:
+            if (is_outdated or is_foreign) and self.owns_data():
                 with contextlib.suppress(ReplicationError):
                     await writes.call(note)
             await asyncio.sleep(NOTE_LAG_S / 5)
@@ -491,11 +491,14 @@ class Archiver:
             history = await timeline_end.compare(changelog, end.point)
             if history is timeline_end.History.HAS_IT and is_own:
                 await self._backlog.start_after(end.point.index, 0)
-            is_usable = is_intact and end.base.timeline == newest and not self._is_before_damage(end.base)
+            is_usable = (
+                is_intact and end.about.is_replayable and end.base.timeline == newest and not self._is_before_damage(end.base)
+            )
             if (
                 history is timeline_end.History.HAS_IT
                 and is_own
                 and is_usable
+                and end.about.is_replayable
                 and await timeline_end.can_replay(changelog, end.point)
             ):
                 self._own_timeline = archive.id, newest
@@ -646,6 +649,7 @@ class Archiver:
             cluster_id=resources.cluster_id(),
             admins=resources.admins(),
             store=archive.store.url,
+            is_replayable=True,
         )
 
         def write() -> tuple[Base, int]:

@@ -335,7 +335,7 @@ class VolumeBackups:
             async with self._listing() as timeline, self._recording_error(errors, volume):
                 if await self._read_if_own(timeline, volume):
                     await self._list_latest(timeline, volume)
-                    if self._is_due(volume):
+                    if self._is_due(timeline, volume):
                         await self._create_snapshot(timeline, volume)
         if self._unlisted:
             await self._archiver.flush()
@@ -458,7 +458,7 @@ class VolumeBackups:
 
     # --- earlier backups ---
 
-    def _is_due(self, volume: Volume) -> bool:
+    def _is_due(self, timeline: Timeline, volume: Volume) -> bool:
         plan, last = plan_of(volume), self.newest(volume)
         if not plan.interval_s or volume.id in self._unlisted or quarantine.find(self._txn, volume.id) is not None:
             return False
@@ -468,7 +468,12 @@ class VolumeBackups:
             return False
         # If the newest listed backup is from another timeline, back up even an unchanged volume: such a backup expires only
         # once it has a successor.
-        return last.name != _snapshot_name(self._listed[plan.uuid].earlier[-1].name) or _has_changed(self._txn, last)
+        newest = self._listed[plan.uuid].earlier[-1]
+        return (
+            newest.timeline != timeline.base.timeline
+            or last.name != _snapshot_name(newest.name)
+            or _has_changed(self._txn, last)
+        )
 
     def _snapshots(self, volume: Volume) -> Iterator[Snapshot]:
         """The snapshots of the volume's backups, the newest first."""

@@ -21,7 +21,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
-from keelfs.core.cluster import backups, catalog, formats
+from keelfs.core.cluster import backups, catalog
 from keelfs.core.cluster.catalog import FIRST, Place, PlaceAction
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
@@ -106,7 +106,7 @@ class CatalogCopy(Catalog):
         # Start a new group at the first group's format. Otherwise creating its first volume would raise the format, and so
         # finalize an upgrade.
         if txn.get(keys.FORMAT) is None:
-            await self._log_ops([ops.RaiseFormat(max(reply.format, formats.OLDEST))])
+            await self._log_ops([ops.RaiseFormat(reply.format)])
         new_values = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         new_values.update(zip(reply.keys, reply.values, strict=False))
         now_s = int(self._resources.policy.clock())

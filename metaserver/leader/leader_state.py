@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.core import reads
-from keelfs.core.cluster import formats, succession
+from keelfs.core.cluster import succession
 from keelfs.core.entry import Item
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.schedules import Overdue
@@ -222,7 +222,7 @@ class LeaderState(ElectedState, WriteConditions):
         return self._resources.replicator.shared_index() >= index
 
     def keeps_timers(self) -> bool:
-        return formats.of_state(self._resources.store) >= formats.SESSION_TIMERS
+        return True
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)

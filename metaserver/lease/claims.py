@@ -9,15 +9,12 @@ Each claim in the state (core/lock/claims.py) is one of three kinds:
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
 from keelfs.core.entry import SetClaims
-from keelfs.core.errors import CorruptState
-from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.lease.region import Region
@@ -95,25 +92,11 @@ class Claims:
         return volume in self._sessions
 
     def blocker(self, volume: int, directories: Iterable[int], requester: int = 0) -> int:
-        """Return a session other than `requester` whose unsettled claims block changes in these directories, or 0.
-
-        A session blocks a directory if its unsent changes may affect that directory, or may move one of its ancestors.
-        """
+        """Return a session other than `requester` whose unsettled claims block changes in these directories, or 0."""
         if (sessions := self._sessions.get(volume)) is None:
             return 0
-        visited: set[int] = set()
         for directory in directories:
-            blockers = set(sessions.get(directory, ()))
-            with contextlib.suppress(CorruptState):  # the directory was removed, or the change will report the damage
-                for ino, account in quotas.above(self._txn, directory):
-                    if ino in visited:
-                        break
-                    visited.add(ino)
-                    if ino in sessions:
-                        # A mount of 0.4.0 moves a directory locally, with leases on both it and its parent. A claim on an
-                        # ancestor alone does not block, or one claim on the root would stop the whole volume.
-                        blockers |= sessions[ino].intersection(sessions.get(account.parent, ()))
-            if blockers := blockers - {requester}:
+            if blockers := set(sessions.get(directory, ())) - {requester}:
                 return min(blockers)
         return 0
 

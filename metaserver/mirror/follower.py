@@ -31,7 +31,7 @@ from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
-from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
+from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected, probe
 from keelfs.metaserver.mirror.site_loss import lost_advice, rebuild_advice
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -58,6 +58,10 @@ _NEEDS_COPY_CODES: Final = (grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_L
 
 class _Halted(Exception):
     """No more records can be applied."""
+
+
+class _OldRecord(Exception):
+    """The next record is of 0.4.0."""
 
 
 class _Replaced(Exception):
@@ -143,6 +147,10 @@ class Follower:
                 self._report_error(str(error))
                 _log.error("the mirror is halted", reason=str(error))
                 return
+            except _OldRecord:
+                problem = "this mirror lacks records that its source wrote with KeelFS 0.4.0, and cannot apply them"
+                self._report_error(f"{problem}; {rebuild_advice()}", needs_copy=True)
+                wait_s = _NEEDS_COPY_RETRY_S
             except _Replaced as replaced:
                 self.replaced = replaced.fence
                 wait_s = await self._follow_successor(replaced.fence)
@@ -189,6 +197,7 @@ class Follower:
         """Follow one node until another is preferred or the certificates change. Raises the exceptions that `run` handles."""
         initial_certificates = certificates(self._tls)
         async with connected(address, self._tls) as channel:
+            await probe(channel, _SILENT_MAX_S)
             request = changelog_pb2.FollowRequest(after=position.index, digest=position.digest, is_mirror=True)
             request.cluster = position.cluster
             request.cursor = Cursors(self._txn, Cursor()).text(Cursor(history.position(self._txn)))
@@ -275,9 +284,11 @@ def _fence(item: Item) -> Fence | None:
 
 
 def _mirrored(records: Iterable[changelog_pb2.Record]) -> Iterator[MirrorRecord]:
-    """Convert the source's records to the operations that apply them."""
+    """Convert the source's records to the operations that apply them. Raises _OldRecord."""
     for record in records:
         entry = log_format.decode_entry(record.index, record.payload)
+        if not entry.epoch and log_format.is_old(record.payload):
+            raise _OldRecord
         yield MirrorRecord(record.previous, record.digest, record.payload, entry)
 
 

@@ -46,7 +46,6 @@ _SILENT_S: Final = 3.0
 #: The position of a mirror that follows is logged at least this often, even if the cluster is idle.
 _UNNOTED_MAX_S: Final = 2 * IDLE_ENTRY_S + NOTE_S
 _TROUBLE_CHARS_MAX: Final = 500
-IN_PART: Final = "has only some volumes, which this version does not support; replace it, and run `keelfs mirror forget`"
 
 
 class _LastReport(NamedTuple):
@@ -275,8 +274,7 @@ def _to_message(progress: MirrorProgress, newest: int) -> changelog_pb2.KnownMir
         site=holdings.site or progress.cluster,
         announced=holdings.announced,
         own_store=holdings.own_store,
-        covers=() if holdings.in_part else holdings.covers,
-        trouble=f"it {IN_PART}" if holdings.in_part else "",
+        covers=holdings.covers,
     )
 
 

@@ -70,15 +70,22 @@ async def switch_source(resources: ServerResources, proposing: asyncio.Lock, sou
                 if record.index < owner.at:
                     current = mirror.find(resources.store)
                     missing = [op for op in ops if type(op) is MirrorRecord and current and _lacks(current, op)]
+                    _require_replayable([op.payload for op in missing])
                     await _propose(resources, missing)
                     continue
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:
                     raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {rebuild_advice()}")
+                _require_replayable([record.payload])
                 entry = log_format.decode_entry(record.index, record.payload)
                 await _propose(resources, [TurnMirror(owner.cluster, owner.admins, record.digest, record.payload, entry)])
                 _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.admins, index=record.index)
                 return int(record.index)
     raise FsError(errno.EAGAIN, "the new owner stopped sending changes; try again")
+
+
+def _require_replayable(payloads: list[bytes]) -> None:
+    if any(map(log_format.is_old, payloads)):
+        raise FsError(errno.ESTALE, f"this mirror lacks records of KeelFS 0.4.0, and cannot apply them: {rebuild_advice()}")
 
 
 def _lacks(position: mirror.Mirror, record: MirrorRecord) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -17,6 +18,7 @@ import grpc
 
 from keelfs.metaserver.config import split_address
 from keelfs.metaserver.errors import MetaserverError
+from keelfs.protocol import releases
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protocol.grpc_errors import trailers_of
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
@@ -94,6 +96,19 @@ async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.ai
         raise CallFailed(error) from error
 
 
+async def probe(channel: grpc.aio.Channel, timeout_s: float) -> None:
+    """Raise AioRpcError if the node runs 0.4.0, or does not answer."""
+    try:
+        await channel.unary_unary(releases.PROBE)(b"", timeout=timeout_s)
+    except grpc.aio.AioRpcError as error:
+        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+            raise
+        if releases.is_old_server(error):
+            trailers = grpc.aio.Metadata(("keelfs-reason", "protocol"), ("keelfs-errno", str(errno.EPROTO)))
+            code, text = grpc.StatusCode.FAILED_PRECONDITION, f"it {releases.OLD_SERVER}"
+            raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailers, text) from None
+
+
 def certificates(tls: TlsFiles | None) -> PemBytes | None:
     """Return this node's certificates, or None without TLS. The same object is returned until they are renewed."""
     if tls is None:
@@ -111,6 +126,7 @@ def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tupl
         ("grpc.enable_http_proxy", 0),
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 1000),  # by default, a node that is back is not tried for up to two minutes
+        releases.OPTION,
         *more_options,
     ]
     if pem is None:
@@ -171,6 +187,7 @@ class OtherCluster:
         self.leader = ""  # the node that answered last
         self._tls = tls
         self._relays_until_s = 0.0
+        self._probed: set[str] = set()
         self._channels: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
         # Channels with outdated certificates. They stay open, because calls may still be running on them.
         self._replaced: list[grpc.aio.Channel] = []
@@ -222,6 +239,9 @@ class OtherCluster:
     async def call_node(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
         """Call a method on one node, or with `relay` on the leader through that node. Raises CallFailed."""
         try:
+            if node not in self._probed and method != "Standing":  # a promotion counts, whichever release has made it
+                await probe(self._channel_to(node), timeout_s)
+                self._probed.add(node)
             return await getattr(self._stub(self._channel_to(node)), method)(
                 request, timeout=timeout_s, metadata=(RELAY,) * relay
             )

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from typing import Final, NamedTuple
 
-from keelfs.core.cluster import formats, mirror, succession
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.entry import Entry, MirrorRecord, NoteLag, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror.follower import Follower
@@ -92,7 +92,7 @@ class OwnLag:
 
     async def _note(self, lag_ms: int) -> None:
         resources = self._resources
-        if formats.of_state(resources.store) >= formats.LAG_NOTES and succession.fence(resources.store) is None:
+        if succession.fence(resources.store) is None:
             with contextlib.suppress(FsError, ReplicationError):
                 # The entry gets time 0, so that the state keeps the source's time.
                 await log_alone(resources, NoteLag("", resources.time.clock_ns() - lag_ms * 1_000_000), 0)

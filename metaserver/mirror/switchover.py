@@ -25,7 +25,7 @@ from keelfs.core.entry import EndMirror, Fence
 from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.mirror.known_mirrors import IN_PART, Mirrors
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.mirror.node_grants import may_be_promoted, unable_to_follow
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.mirror.promotion import LATE_MAX_S, log_alone
@@ -44,8 +44,6 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
     successor = next((position for position in positions.all_positions(txn) if position.cluster == request.cluster), None)
     if successor is None:
         raise FsError(errno.EAGAIN, "the mirror has not reported to its source; see `keelfs mirror status`")
-    if successor.holdings.in_part:
-        raise FsError(errno.EINVAL, f"the mirror {IN_PART}")
     positions.check(successor.cluster, successor.source, holdings=positions.Holdings(request.site))
     if not may_be_promoted(resources.policy, successor):
         raise FsError(errno.EPERM, f"the mirror's {successor.node} needs a read-write grant of the role mirror")

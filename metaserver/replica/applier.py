@@ -46,6 +46,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.prefetcher import LOG, Prefetcher
 from keelfs.metaserver.store.view import View
+from keelfs.protocol.releases import GUIDE
 from keelfs.raft.api import UNFINISHED
 
 _log = get_logger(__name__)
@@ -166,7 +167,7 @@ class Applier:
         store, changelog, prefetcher = self._store, self._changelog, self._prefetcher
         work, self._unfinished = self._unfinished, None
         if work is None or work.entry.index != index:
-            entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
+            entry = Entry(index, *hint) if isinstance(hint, Proposal) else self._decode(index, payload)
             work = Application(store, self._apply, entry, may_pause=self._may_pause)
         entry = work.entry
         has_failed = False
@@ -210,6 +211,13 @@ class Applier:
         if self._checkpointer is not None:
             self._checkpointer.nudge()
         return results
+
+    def _decode(self, index: int, payload: bytes) -> Entry:
+        """Decode an entry that is to be applied. Raises CorruptState, EntryFailed."""
+        entry = log_format.decode_entry(index, payload)
+        if not entry.epoch and log_format.is_old(payload):
+            raise EntryFailed(f"entry {index} is of KeelFS 0.4.0, and only 0.4.0 can apply it ({GUIDE})")
+        return entry
 
     def _prefetch(self, work: Application) -> asyncio.Future[None]:
         """Roll back the attempt, and load the pages that the remaining items need by dry-running them in threads."""

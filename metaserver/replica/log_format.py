@@ -260,6 +260,14 @@ def decode_entry(index: int, payload: bytes) -> ops.Entry:
     return ops.Entry(index, logged.now_ns, items, logged.volume, logged.wall_ns, logged.epoch)
 
 
+def is_old(payload: bytes) -> bool:
+    """Whether 0.4.0 has written this entry. It can be decoded, but must not be applied, because the rules have changed."""
+    try:
+        return not raft_pb2.LogEntry.FromString(payload).is_replayable
+    except DecodeError:
+        return False  # `decode_entry` reports it
+
+
 def encode_payload(
     now_ns: int,
     items: Iterable[_Logged],
@@ -268,7 +276,7 @@ def encode_payload(
     epoch: int = 0,
 ) -> bytes:
     """Encode one log entry. A client's item is stored as its encoded request."""
-    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, wall_ns=wall_ns, epoch=epoch)
+    logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, wall_ns=wall_ns, epoch=epoch, is_replayable=True)
     add = logged.items.add
     for fields in items:
         item, request = fields[0], fields[1]

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
 from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.replica import upgrade
 from keelfs.metaserver.store.ballast import Ballast
 from keelfs.raft.api import ClusterControl, Replicator, StateMachine
 from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator, require_base_if_used
@@ -41,6 +42,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
     if directory.is_dir():
         require_base_if_used(RealDisk(), str(directory))
     wal = WalOptions(segment_bytes=config.log_segment_bytes, room=Ballast(directory, config.reserve_bytes))
+    upgrade.drop_old_entries(directory, state.index_durable, RaftLogOptions(wal))
     if not is_cluster_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:
             raise ServerError(

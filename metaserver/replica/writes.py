@@ -504,9 +504,8 @@ class Writes:
 
     def _submit_entry(self, number: int, volume: int, batch: list[_QueuedOp]) -> None:
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
-        epoch = self._epoch if formats.has_positions(self._txn) else 0
-        payload = log_format.encode_payload(now_ns, batch, volume, wall_ns, epoch)
-        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, wall_ns, epoch)
+        payload = log_format.encode_payload(now_ns, batch, volume, wall_ns, self._epoch)
+        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, wall_ns, self._epoch)
         self._replicator.submit(payload, hint, partial(self._answer, number))
 
     # --- results ---

@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.access import grant
-from keelfs.core.cluster import formats
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors, junctions
@@ -53,7 +52,7 @@ class _Level:
 
 def _level(txn: ReadTxn, directory: WalkedDirectory, position: int = 0) -> _Level:
     """Begin to list a directory, or continue at an encoded ListingPosition."""
-    start = ListingPosition.start(formats.listing_bound(txn, directory.inode))
+    start = ListingPosition.start(directory.inode.next_cookie)
     cookie, last = ListingPosition.decode(position) if position else start
     return _Level(directory, cookie, last)
 

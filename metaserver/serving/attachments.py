@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from keelfs.core import footprint, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, components
-from keelfs.core.cluster import formats, history, mirror, moves
+from keelfs.core.cluster import history, mirror, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
@@ -95,6 +95,7 @@ class Attachments:
             raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
         if attach.protocol != wire.PROTOCOL:
             detail = f"protocol {attach.protocol} is not supported; this server uses {wire.PROTOCOL}"
+            detail += ". Unmount, install the server's release of KeelFS, and mount again"
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
@@ -180,7 +181,6 @@ class Attachments:
         attached.leased_until = reads.leased_until(store, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
-        attached.moves_cookies = formats.of_state(store) < formats.STABLE_COOKIES
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(store, volume.id, resources.cluster_id())

@@ -16,7 +16,6 @@ from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.core import machine, name_order, reads
-from keelfs.core.cluster import formats
 from keelfs.core.codec import AccountRecord
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -271,7 +270,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta
     ino = _require_own(session, directory).ino
     interest = query.interest
     interest.saw(stream, directory)
-    next_cookie = formats.listing_bound(query.txn, directory)
+    next_cookie = directory.next_cookie
     response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(directory), next_cookie=next_cookie)
     key = PageKey(ino, message.after, page_limit(stream, message), message.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)

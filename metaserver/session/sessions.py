@@ -186,7 +186,7 @@ class SessionOwner:
         return True
 
     def keeps_timers(self) -> bool:
-        """Whether the state can keep the timers of sessions for the next leader."""
+        """Whether the timers of sessions are logged for the next leader."""
         return False
 
     def on_woken(self, number: int) -> None:

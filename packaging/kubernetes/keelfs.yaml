@@ -168,7 +168,7 @@ data:
       "parameters": {
         "cache": "emptyDir",
         "cacheSize": "2Gi",
-        "mountImage": "localhost/keelfs:0.4.0",
+        "mountImage": "localhost/keelfs:0.5.0",
         "mountMemoryLimit": "2Gi"
       },
       "podOptions": {
@@ -506,7 +506,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -602,7 +602,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         name: check
         resources:
@@ -743,7 +743,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -980,7 +980,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -1070,7 +1070,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         name: join
         resources:
@@ -1188,7 +1188,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.4.0
+        image: localhost/keelfs:0.5.0
         imagePullPolicy: IfNotPresent
         name: setup
         resources:
@@ -1253,7 +1253,7 @@ spec:
             envFrom:
             - secretRef:
                 name: bucket
-            image: localhost/keelfs:0.4.0
+            image: localhost/keelfs:0.5.0
             imagePullPolicy: IfNotPresent
             name: setup
             resources:

@@ -339,6 +339,22 @@ class RaftLog:
             del self._memberships[0]
         self._assert_invariants()
 
+    def drop_up_to(self, index: int) -> None:
+        """Remove all entries up to `index`, which the state must hold durably. Raises Refused, Stopped.
+
+        Unlike `trim`, this writes the later entries again, and a crash may lose them. So they must not change anything.
+        """
+        later = [self.entries(number, 0, number)[0] for number in range(index + 1, self._last + 1)]
+        term = self.term_at(index)
+        self._base.save(LogBase(self.membership))
+        self._wal.reset(index, term)
+        self._terms.reset(index, term)
+        self._tail.clear(index + 1)
+        self._last, self._memberships = index, [self.membership]
+        if later:
+            self.append(later)
+            self.sync()
+
     # -- members, images --------------------------------------------------------------------------------------------------
 
     @property

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import errno
 import os
-from itertools import pairwise
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import pairwise, zip_longest
 from typing import NamedTuple
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.disk import Disk
-from keelfs.raft.log.record import RecordHeader
+from keelfs.raft.log.record import LogEntry, RecordHeader
 from keelfs.raft.log.segment import FIRST_RECORD, Segment, SegmentHeader
 
 SEGMENT_SUFFIX = ".wal"
@@ -59,6 +61,19 @@ def recover(disk: Disk, directory: str, owner: bytes) -> Recovered:
         segment.close(disk)
     sequence_last = segments[-1].header.sequence if segments else 0
     return Recovered(live, [os.path.basename(segment.path) for segment in leftovers], spares, sequence_last)
+
+
+def read_entries(disk: Disk, directory: str, owner: bytes) -> Iterator[LogEntry]:
+    """Yield the entries of a log that is not open, without verifying or repairing it. Raises LogCorrupt, OSError."""
+    with ExitStack() as stack:
+        segments = []
+        for name in disk.list(directory):
+            if name.endswith(SEGMENT_SUFFIX):
+                segments.append(segment := _open(disk, os.path.join(directory, name), owner))
+                stack.callback(segment.close, disk)
+        live = _live(sorted(segments, key=lambda segment: segment.header.sequence))
+        for segment, successor in zip_longest(live, live[1:]):
+            yield from segment.entries(disk, None if successor is None else successor.header.base)
 
 
 def _open(disk: Disk, path: str, owner: bytes) -> Segment:

@@ -127,6 +127,13 @@ class Segment:
         self.end = position
         return last
 
+    def entries(self, disk: Disk, stop: int | None) -> Iterator[LogEntry]:
+        """Yield the entries that `scan` would find. Each is read only when it is needed."""
+        index, offset = self.header.base, FIRST_RECORD
+        while index != stop and (header := self._whole_record(disk, offset)) is not None and header.index == index:
+            yield self._entry(disk.read(self.fd, header.size, offset), 0, index)
+            index, offset = index + 1, offset + header.size
+
     def records_after(self, disk: Disk, start: int) -> Iterator[tuple[int, RecordHeader]]:
         """Yield (offset, header) for every intact record from offset `start` on, even after a gap, in file order."""
         needle = self.tag.to_bytes(4, "little")

@@ -27,7 +27,7 @@ from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, LogEntry
 from keelfs.raft.membership import ADDRESS_MAX
 
-PROTOCOL: Final = 3
+PROTOCOL: Final = 4
 FRAME_BYTES_MAX: Final = PAYLOAD_MAX + (2 << 20)
 STRANGER_BYTES_MAX: Final = 4096  # size limit of a frame during the handshake
 ENTRIES_MAX: Final = 1 << 18  # in one Append

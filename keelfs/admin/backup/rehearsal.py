@@ -270,7 +270,7 @@ def _replay_earlier(
     """
     listed, intact_up_to = archive.volumes()[1], {}
     dependents = inventory.by_base(archive.bases(report.group), listed)
-    bases = [base for base in dependents if base is not None and base != replayed]
+    bases = [base for base in dependents if base is not None and base != replayed and not _is_old(archive, base)]
     CHANCE.shuffle(bases)  # so that rehearsals do not always skip the same ones
     deadline_s = time.monotonic() + limit_s
     for position, base in enumerate(bases):
@@ -287,6 +287,13 @@ def _replay_earlier(
             except ArchiveDamaged:
                 intact_up_to[base] = replay.intact_at
     return intact_up_to
+
+
+def _is_old(archive: Archive, base: Base) -> bool:
+    """Whether 0.4.0 has written a base. Only that release can rebuild its backups, which expire like any others."""
+    with contextlib.suppress(ArchiveDamaged):  # the replay reports it
+        return not archive.describe_base(base).is_replayable
+    return False
 
 
 def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: RehearsalReport) -> None:

@@ -27,6 +27,7 @@ from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protocol.releases import GUIDE
 from keelfs.protos import changelog_pb2
 from keelfs.raft.offline.founding import STATE_NAME
 
@@ -46,6 +47,16 @@ class BaseReplaced(ArchiveDamaged):
 
 class LogEndsEarly(ArchiveDamaged):
     """A group's log ends before the requested state. The message suggests an --until that works."""
+
+
+class OldBackup(ClientError):
+    """The requested state needs log entries of 0.4.0. Nothing is damaged."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "KeelFS 0.4.0 has made this backup, and only 0.4.0 can restore it. Restore it with 0.4.0, and upgrade the result; "
+            f"or choose a backup that was made after the upgrade ({GUIDE})"
+        )
 
 
 class FurtherGroups(NamedTuple):
@@ -216,6 +227,8 @@ class ArchiveReplay:
                 entry = log_format.decode_entry(record.index, record.payload)
                 if (backup is not None and record.index > backup.at) or 0 < self._target.until_ns < entry.wall_ns:
                     return True
+                if not entry.epoch and log_format.is_old(record.payload):
+                    raise OldBackup
                 self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
                 self._digest = record.digest
                 if store.digest != record.digest:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.admin.node.image_download import download
-from keelfs.admin.node.node_directory import install_image, is_node, translating_errors
+from keelfs.admin.node.node_directory import adopt_old_log, install_image, is_node, translating_errors
 from keelfs.admin.node.state_comparison import compare
 from keelfs.base import pods
 from keelfs.base.errors import ClientError
@@ -191,6 +191,8 @@ class StoppedNode:
         self._open = contextlib.ExitStack()
         self._running = contextlib.AsyncExitStack()
         self._replicator: ClusterReplicator | None = None
+        if self.is_current:
+            adopt_old_log(directory)
         try:
             with translating_errors(directory):
                 self._store = LayeredStore(LmdbStore.open(directory / STATE_NAME, create=False, readahead=True))

@@ -31,7 +31,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, SkipNumbers
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.replica import distances, log_format, waivers
+from keelfs.metaserver.replica import distances, log_format, upgrade, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
 from keelfs.metaserver.store.layered import LayeredStore
@@ -46,6 +46,7 @@ from keelfs.raft.log.base import is_cluster_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
 from keelfs.raft.log.identity import NodeIdentity
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
 from keelfs.raft.membership import Membership
 from keelfs.raft.offline import survivor
@@ -128,6 +129,14 @@ def require_original(directory: Path, danger: str) -> None:
                 raise ClientError(copy_guard.refusal(path, danger=danger), exit_code=ExitCode.USAGE)
 
 
+def adopt_old_log(directory: Path) -> None:
+    """Prepare a directory of 0.4.0 for a change of its log. Raises ClientError if only 0.4.0 can apply that log."""
+    with translating_errors(directory):
+        for group_data in group_directory.select_directories(directory, None).values():
+            upgrade.require_clean_stop(group_data)
+        upgrade.drop_old_entries(directory, state_index(directory), RaftLogOptions())
+
+
 def check_settings(directory: Path, settings: NodeSettings) -> None:
     """Raise ClientError now for settings that the server would refuse at startup."""
     try:
@@ -176,6 +185,7 @@ def found_new_cluster(directory: Path, settings: NodeSettings) -> Membership:
     groups. Raises ClientError."""
     check_settings(directory, settings)
     _require_no_node(directory)
+    adopt_old_log(directory)
     with translating_errors(directory), _with_settings(directory, settings):
         if state_index(directory):
             asyncio.run(_bring_up_to_date(directory))
@@ -338,6 +348,7 @@ def survivor_of(directory: Path) -> Survivor:
 
 def recover_alone(directory: Path) -> tuple[Survivor, Survivor]:
     """Turn a surviving node into a new cluster. Returns its old and new identity. Raises ClientError."""
+    adopt_old_log(directory)
     with translating_errors(directory):
         return survivor.make_alone(RealDisk(), os.fspath(directory), state_index(directory), first=_fork_entry(directory))
 

@@ -202,12 +202,7 @@ def _marks(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) ->
 
 
 async def _judge(client: AdminClient, volume: str, positions: Sequence[bytes]) -> marks.Verdict:
-    try:
-        reply = await in_daemon_thread(partial(client.judge_marks, volume, positions))
-    except ClientError as error:
-        if error.errno != errno.ENOSYS:
-            raise
-        return marks.Verdict(b"", positions)  # a server of release 0.4.0 has no positions
+    reply = await in_daemon_thread(partial(client.judge_marks, volume, positions))
     return marks.Verdict(reply.position, list(reply.unknown))
 
 

@@ -79,10 +79,5 @@ class OwnMarks:
             self._recorded = answered
 
     async def _judge(self, positions: Sequence[bytes]) -> Verdict:
-        try:
-            response = await self._meta.read(pb.Request(judge_marks=pb.JudgeMarks(positions=positions)))
-        except FsError as error:
-            if error.errno != errno.ENOSYS:
-                raise
-            return Verdict(b"", positions)  # a server of release 0.4.0 has no positions
+        response = await self._meta.read(pb.Request(judge_marks=pb.JudgeMarks(positions=positions)))
         return Verdict(response.mark_position, list(response.unknown_marks))

@@ -448,7 +448,7 @@ class Listings:
                 set_entry(DirItem(name, ino, entry.type, last_cookie, attr))
             else:
                 directory.withhold(DirItem(name, ino, entry.type, last_cookie, None))
-        directory.note_cookies(response.next_cookie or END)  # see formats.listing_bound
+        directory.note_cookies(response.next_cookie)
         directory.page_done(last_cookie, response.eof or not entries)
         self._dirs.grown(directory, len(entries))
 

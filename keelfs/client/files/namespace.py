@@ -17,7 +17,7 @@ from typing import Final
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, type_of
-from keelfs.client.cache.directory import END, CachedDirectory
+from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -192,8 +192,6 @@ class Namespace:
         self._cache.reservation.directory_created(attr.ino, parent)
         if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
             self._dirs.mark_empty(attr.ino)
-            if self._meta.attachment.moves_cookies:
-                self._dirs.at(attr.ino).note_cookies(END)
         return attr
 
     async def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Attr:

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final
 
 from keelfs.core import footprint, reads
-from keelfs.core.cluster import formats
 from keelfs.core.declaration import Leased
 from keelfs.core.errors import CorruptState
 from keelfs.core.operations import READS
@@ -56,7 +55,7 @@ def _readlink(txn: ReadTxn, request: pb.ReadLink) -> pb.Response:
 
 def _readdir(txn: ReadTxn, request: pb.ReadDir) -> pb.Response:
     page = reads.readdir(txn, request.ino, request.after, request.limit or READDIR_DEFAULT, False, decode_cred(request.cred))
-    response = pb.Response(attr=attr_of(page.directory), eof=page.eof, next_cookie=formats.listing_bound(txn, page.directory))
+    response = pb.Response(attr=attr_of(page.directory), eof=page.eof, next_cookie=page.directory.next_cookie)
     for name, cookie, dentry, _ in page.entries:
         inode = footprint.find(txn, dentry.ino) if request.attrs else None
         attr = b"" if inode is None else attr_of(inode)

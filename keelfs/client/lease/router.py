@@ -28,7 +28,6 @@ from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.replay import LocalChange
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
-from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does, Leased
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
@@ -409,8 +408,6 @@ class Router:
         # A local change cannot be rolled back. So everything that may refuse it, or that needs the old state, comes first.
         parts = self._admit(request.commit_slices) if kind == "commit_slices" else None
         old_values = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
-        if kind == "fallocate" and formats.of_state(state.store) < formats.PREALLOCATION:
-            self.journal.batcher.seal()  # the service would ignore it as part of a step
         now_ns = self._link.time.now_ns()
         result = state.apply(accept(request, kind), now_ns)
 

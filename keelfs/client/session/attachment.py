@@ -26,7 +26,6 @@ class Attachment:
     #: Whether cached opens are allowed. If so, the service keeps a removed file until this session has had time to report that
     #: the file is open (files/open_cache.py).
     cached_opens: bool = False
-    moves_cookies: bool = False
     #: Whether the client has lost the right to cache. If so, other mounts' changes do not wait for this client.
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, snapshot numbers are never reused.
@@ -49,7 +48,6 @@ class Attachment:
             certificate_expires_s=attached.certificate_expires_s,
             limited=attached.limited,
             cached_opens=attached.cached_opens,
-            moves_cookies=attached.moves_cookies,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
             stamps=dict(STAMPED.iter_unpack(attached.stamps)) if not len(attached.stamps) % STAMPED.size else {},

@@ -16,24 +16,16 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: The oldest supported format, and the format of a state that was never raised.
+#: The oldest format whose rules this release has, and the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
 NEWEST: Final = 10
-#: From this format on, a name keeps its cookie when a rename gives it another inode.
-STABLE_COOKIES: Final = 10
-#: From this format on, the record of a session has its timers.
-SESSION_TIMERS: Final = 10
-#: From this format on, entries have an epoch, and the state has a position.
-POSITIONS: Final = 10
-#: From this format on, a leader logs the lag of stalled backups, and that of a mirror that has lost its source.
-LAG_NOTES: Final = 10
-#: From this format on, the step that creates a file can preallocate it.
-PREALLOCATION: Final = 10
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
-LEASED: Final = STABLE_COOKIES
+LEASED: Final = 10
+#: The format of 0.4.0. Its records are valid in the next format, so such a state counts as having that one (`adopt`).
+WITHDRAWN: Final = 9
+_WITHDRAWN_VALUE: Final = codec.encode_counter(WITHDRAWN)
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 
@@ -41,14 +33,14 @@ INSTALL_NEWER: Final = "a newer release has probably written it; install that re
 def of_state(txn: ReadTxn) -> int:
     """Return the state's format version. Raises CorruptState."""
     value = txn.get(keys.FORMAT)
-    return OLDEST if value is None else codec.decode_counter(value)
+    return OLDEST if value is None or value == _WITHDRAWN_VALUE else codec.decode_counter(value)
 
 
 def require_known(number: int) -> None:
     """Raise CorruptState unless this release can use a state of that format."""
-    if not OLDEST <= number <= NEWEST:
+    if not WITHDRAWN <= number <= NEWEST:
         advice = INSTALL_NEWER if number > NEWEST else "dump its volumes with the release that wrote it, and load them"
-        raise CorruptState(f"the state has format {number}, and this release supports {OLDEST} to {NEWEST}: {advice}")
+        raise CorruptState(f"the state has format {number}, and this release supports {WITHDRAWN} to {NEWEST}: {advice}")
 
 
 def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
@@ -63,17 +55,7 @@ def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
     return Result()
 
 
-def listing_bound(txn: ReadTxn, directory: Inode) -> int:
-    """Return the cookie below which a listing of the directory ends, or 0 if it must read on to the last entry.
-
-    Before STABLE_COOKIES, a replaced name gets a new cookie, so a listing with an end would miss it.
-    """
-    return directory.next_cookie if of_state(txn) >= STABLE_COOKIES else 0
-
-
-def has_positions(txn: ReadTxn) -> bool:
-    """Whether new entries get a position. A damaged format gives False, so that the entry that repairs it can be logged."""
-    try:
-        return of_state(txn) >= POSITIONS
-    except CorruptState:
-        return False
+def adopt(txn: WriteTxn) -> None:
+    """Raise the format of a state of 0.4.0, so that 0.4.0 refuses it. The first entry that has a position does this."""
+    if txn.get(keys.FORMAT) == _WITHDRAWN_VALUE:
+        txn.put(keys.FORMAT, codec.encode_counter(OLDEST))

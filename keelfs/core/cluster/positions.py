@@ -41,15 +41,12 @@ class Holdings(NamedTuple):
 
     - `site`: identifies the mirror, and is the same in all its groups.
     - `announced`: the mirror is being created, and its server has not reported yet.
-    - `in_part`: version 0.4.0 has created the mirror for only some volumes, so it protects nothing. The field stays for
-      old log entries, which must write the same bytes.
     - `covers`: the names of the volumes whose data is copied to the mirror's own store.
     - `incomplete`: the numbers of the covered volumes that have blocks which could not be copied.
     """
 
     site: str = ""
     announced: bool = False
-    in_part: bool = False
     own_store: bool = False
     covers: tuple[str, ...] = ()
     incomplete: tuple[int, ...] = ()
@@ -60,9 +57,7 @@ NOTHING: Final = Holdings()
 
 def holdings_in(message: Any) -> Holdings:
     """Extract the holdings from an operation or a protobuf message that has the same fields."""
-    return Holdings(
-        message.site, message.announced, message.in_part, message.own_store, tuple(message.covers), tuple(message.incomplete)
-    )
+    return Holdings(message.site, message.announced, message.own_store, tuple(message.covers), tuple(message.incomplete))
 
 
 class MirrorPosition(NamedTuple):
@@ -101,9 +96,11 @@ def decode(key: bytes, value: bytes) -> MirrorPosition:
 @lru_cache(MIRRORS_MAX)  # cached, because all positions are decoded whenever a mirror reports
 def _holdings(text: str) -> Holdings:
     """Parse a mirror's holdings from JSON. Raises ValueError or TypeError."""
-    site, announced, in_part, own_store, covers, incomplete = json.loads(text)
+    site, announced, *is_partial, own_store, covers, incomplete = json.loads(text)
+    if any(is_partial):  # 0.4.0 had mirrors of only some volumes, which protect nothing any more
+        covers = ()
     names, numbers = tuple(map(str, covers)), tuple(map(int, incomplete))
-    return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), names, numbers)
+    return Holdings(str(site), bool(announced), bool(own_store), names, numbers)
 
 
 def all_positions(txn: ReadTxn) -> Iterator[MirrorPosition]:

@@ -23,7 +23,6 @@ from dataclasses import replace
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.cluster import formats
 from keelfs.core.context import load, load_known
 from keelfs.core.entry import ROOT, Expire, Result
 from keelfs.core.errors import FsError
@@ -162,7 +161,7 @@ def _require_superseded(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Seque
     for step, next_cookie in zip(path_to(top)[-2:], op.next_cookies, strict=False):
         parent = step.directory.inode.ino
         after = max(next_cookie - 1, 0)
-        if step.directory.inode.next_cookie >= next_cookie + RELINK_COOKIES and formats.of_state(txn) >= formats.STABLE_COOKIES:
+        if step.directory.inode.next_cookie >= next_cookie + RELINK_COOKIES:
             after = 0  # a new link may have the cookie of a name that it has replaced
         for count, (_, listing) in enumerate(txn.scan(keys.listings(parent), keys.listing(parent, after))):
             ino, kind, _ = codec.decode_listing(listing)

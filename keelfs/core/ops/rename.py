@@ -6,9 +6,8 @@ the source, EEXIST or ENOENT by the flags, EINVAL for a move into its own subtre
 the same file, nothing happens. Then come permissions, types, EMLINK and ENOTEMPTY, and last EDQUOT if a directory has no room
 for what is moved to it and ENAMETOOLONG if a tree would be too deep.
 
-A name that exists before and after the rename keeps its cookie, so a listing in progress sees it exactly once. Before
-formats.STABLE_COOKIES, that holds only for an exchange. A free name gets a new cookie, unless it can take over that of the old
-name in the same directory.
+A name that exists before and after the rename keeps its cookie, so a listing in progress sees it exactly once. A free name
+gets a new cookie, unless it can take over that of the old name in the same directory.
 
 A whiteout is a character device 0:0 under the old name. overlayfs requests one if the name would otherwise show an entry of a
 lower layer. It is a new inode, so inode limits may refuse it.
@@ -19,7 +18,6 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
-from keelfs.core.cluster import formats
 from keelfs.core.context import Context
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
 from keelfs.core.errors import FsError
@@ -189,11 +187,10 @@ def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -
     txn = run.txn
     source, target, entry, inode, victim_entry, victim = move
     directory.delete_entry(txn, op.parent, op.name, entry.cookie)
-    is_stable = formats.of_state(txn) >= formats.STABLE_COOKIES
     cookie = entry.cookie
     if whiteout is not None:
         made = run.make(source, whiteout, op.name)
-        if is_stable and made.inode is not None:
+        if made.inode is not None:
             directory.delete_entry(txn, op.parent, op.name, made.first)
             directory.put_entry(txn, op.parent, op.name, made.inode.ino, made.inode.mode >> 12, entry.cookie)
             cookie = made.first
@@ -205,7 +202,7 @@ def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -
     next_cookie = target.inode.next_cookie
     if source is not target:
         cookie, next_cookie = next_cookie, next_cookie + 1
-    if is_stable and victim_entry is not None:
+    if victim_entry is not None:
         cookie = victim_entry.cookie
         next_cookie += RELINK_COOKIES if inode.is_symlink else 0
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)

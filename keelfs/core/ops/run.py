@@ -19,7 +19,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from keelfs.core.cluster import formats
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import ranges, slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse, merged
@@ -159,7 +158,7 @@ def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
             run.txn, ctx, fields[AT.ino], initial.inode.volume, op.data, op.spills
         )
         run.slice_uses += uses
-    if op.preallocated and formats.of_state(run.txn) >= formats.PREALLOCATION:
+    if op.preallocated:
         fields[AT.allocated] += _preallocate(run, inode_from(fields), op.preallocated)
     if template is not initial and template.inode[AT.uid : AT.gid + 1] != initial.inode[AT.uid : AT.gid + 1]:
         _require_quota_before_chown(run, initial.inode, charged(fields[AT.allocated], initial.inode.attribute_bytes))

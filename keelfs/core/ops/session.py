@@ -14,7 +14,6 @@ import errno
 from typing import Final
 
 from keelfs.core import codec, keys, numbers
-from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load, load_volume
 from keelfs.core.entry import CloseSession, NoteSession, OpenSession, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -80,7 +79,7 @@ def _is_open(txn: WriteTxn, number: int) -> bool:
 def _set_timers(txn: WriteTxn, number: int, timers: SessionTimers) -> None:
     """Replace a session's timers, unless its record is gone or damaged. Damage must not keep a session from ending."""
     value = txn.get(keys.session(number))
-    if value is None or formats.of_state(txn) < formats.SESSION_TIMERS:
+    if value is None:
         return
     with contextlib.suppress(CorruptState):
         if (session := codec.decode_session(number, value, 0)).timers != timers:

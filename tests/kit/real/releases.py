@@ -22,6 +22,8 @@ from tests.kit.needs import require
 
 ROOT: Final = Path(__file__).parents[3]
 CHART: Final = "packaging/helm/keelfs"
+#: The commit of 0.4.0, which was withdrawn.
+WITHDRAWN: Final = "e704912c682f195158d2cd4b42da6d4787346a82"
 
 
 class Releases(NamedTuple):
@@ -40,7 +42,7 @@ def releases(directory: Path) -> Releases:
     """Write the release that is not this code into a new directory."""
     directory.mkdir()
     if commit := (ROOT / ".ci/last-release").read_text().strip():
-        _unpack(commit, directory)
+        unpack(commit, directory)
     else:
         _write_next(directory)
     assert _python_output(directory, "import keelfs.metaserver as server; print(server.__file__)").startswith(str(directory))
@@ -60,12 +62,13 @@ def _python_output(release: Path, code: str) -> str:
     return subprocess.check_output([sys.executable, "-c", code], env=os.environ | running(release), text=True)
 
 
-def _unpack(commit: str, directory: Path) -> None:
+def unpack(commit: str, directory: Path) -> None:
+    """Write a commit into an empty directory."""
     require("history")
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode:
         reason = archive.stderr.decode().strip()
-        pytest.fail(f"this checkout lacks the last release, {commit} ({reason}); get the whole history: git fetch --unshallow")
+        pytest.fail(f"this checkout lacks the release {commit} ({reason}); get the whole history: git fetch --unshallow")
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 

@@ -277,7 +277,7 @@ async def test_pending_handshakes_are_bounded_and_do_not_block_members() -> None
 @pytest.mark.parametrize(
     ("hello_fields", "reason", "message"),
     [
-        ({"protocol": 2}, Reason.PROTOCOL, "speaks version 2 of the peer protocol, this node 3"),
+        ({"protocol": 2}, Reason.PROTOCOL, "speaks version 2 of the peer protocol, this node 4"),
         ({"cluster_id": UUID}, Reason.CLUSTER, f"belongs to cluster {UUID}, this node to {CLUSTER}"),
         ({"name": "n2"}, Reason.NAME, "this node's own name"),
         ({"name": "n9"}, Reason.NOT_MEMBER, "n9 is not a member"),

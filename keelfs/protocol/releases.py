@@ -1,0 +1,28 @@
+"""How the admin port and its callers recognize the withdrawn 0.4.0, whose calls have no version.
+
+A later caller names its protocol in gRPC's user agent. A later server names it when it refuses an unknown method, so a caller
+asks for one before its first call.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import grpc
+
+from keelfs.protocol.grpc_errors import trailers_of
+
+GUIDE: Final = "see 'From 0.4.0' in docs/operations/upgrade.md"
+AGENT: Final = "keelfs-protocol/2"
+#: The option of a channel, and the trailer of a server's answer to an unknown method.
+OPTION: Final = ("grpc.primary_user_agent", AGENT)
+TRAILER: Final = ("keelfs-protocol", "2")
+PROBE: Final = "/keelfs.Protocol/Probe"
+NO_METHOD: Final = "this server has no such method"
+OLD_SERVER: Final = f"runs KeelFS 0.4.0, which does not work with this release; upgrade its cluster ({GUIDE})"
+OLD_CALLER: Final = f"KeelFS 0.4.0 does not work with this cluster's release; upgrade the program that has connected ({GUIDE})"
+
+
+def is_old_server(error: grpc.RpcError) -> bool:
+    """Whether the answer to PROBE comes from 0.4.0."""
+    return error.details() == NO_METHOD and TRAILER[0] not in trailers_of(error)

@@ -1,0 +1,423 @@
+"""The real 0.4.0 is upgraded as docs/operations/upgrade.md says. Whatever is refused gets advice, and stays untouched."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import random
+import stat
+import struct
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen.programs import Program, ProgramError
+from keelfs.core import codec, keys
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from tests.kit.needs import require
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.releases import ROOT, WITHDRAWN, running, unpack
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.full
+
+ADVICE = "see 'From 0.4.0' in docs/operations/upgrade.md"
+#: user::rwx user:1001:r-x group::r-x mask::r-x other::---
+ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 1001, 4, 5, -1, 16, 5, -1, 32, 0, -1)
+SIZES = {"empty": 0, "inline": 100, "block": 300_000, "large": 9_000_000}
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    unpack(WITHDRAWN, directory := tmp_path_factory.mktemp("withdrawn"))
+    return directory
+
+
+class Site(Cluster):
+    """A cluster whose servers, mounts and commands run the release that `install` has chosen."""
+
+    def install(self, release: Path, *names: str) -> None:
+        """Choose the release for the next start of the named nodes. Without names, do so for all programs."""
+        if not names:
+            self.release = release
+        for name in names or self.nodes:
+            self.nodes[name] = Program(self.nodes[name].arguments, self.nodes[name].log, env=running(release))
+
+    def run(self, *arguments: object, release: Path | None = None, check: bool = True) -> subprocess.CompletedProcess[str]:
+        if (release := release or self.release) == ROOT:
+            return self.keelfs(*arguments, check=check)
+        words = [sys.executable, "-m", "keelfs", *map(str, arguments)]
+        process = subprocess.run(words, env=self.env | running(release), capture_output=True, text=True, check=False)
+        assert not (check and process.returncode), f"{arguments}: {process.stdout}{process.stderr}"
+        return process
+
+    def answer(self, *arguments: object) -> Any:
+        return json.loads(self.run(*arguments, "--json", check=False).stdout or "{}")
+
+    def refusal(self, *arguments: object, release: Path | None = None) -> str:
+        process = self.run(*arguments, release=release, check=False)
+        assert process.returncode, f"{arguments} was not refused: {process.stdout}"
+        return " ".join((process.stdout + process.stderr).split())
+
+    def create(self, release: Path) -> None:
+        """Found the cluster, and create its volume."""
+        self.install(release)
+        if self.founded:
+            self.run("cluster", "certs", "ca", "--dir", self.plan.certs)
+            self.run("cluster", "certs", "client", "admin", "--dir", self.plan.certs)
+            self.remember_certificates()
+        for number, node in enumerate(self.plan.nodes):
+            if self.founded:
+                verb = ("add", self.plan.nodes[0].listen) if number else ("init",)
+                self.run("cluster", *verb, *self._node_options(node.name, self.data(node.name), node.listen))
+            self.nodes[node.name].start()
+            if number:
+                self.run("cluster", "promote", self.plan.nodes[0].listen, node.name)
+        self.run("format", self.url, "--store", self.store)
+
+    def _node_options(self, name: str, data: Path, listen: str) -> tuple[object, ...]:
+        if self.founded:
+            self.run("cluster", "certs", "node", name, "--dir", self.plan.certs, "--host", "127.0.0.1")
+        return "--data", data, "--name", name, "--listen", listen, *(("--certs", self.plan.certs) if self.founded else ())
+
+    def create_mirror(self) -> Site:
+        (self.home / "west").mkdir()
+        mirror = Site(self.home / "west", env=self.env)
+        options = self._node_options("m1", mirror.data(), mirror.address)
+        self.run("mirror", "create", "--source", self.address, "--store", mirror.store, *options)
+        if self.founded:
+            self.run("grant", "add", "node:m1", self.address, "--role", "mirror")
+        mirror.install(self.release)
+        return mirror
+
+    def attach(self, name: str, volume: str = "test", *options: object, release: Path | None = None) -> Path:
+        require("fuse")
+        (path := self.home / name).mkdir(exist_ok=True)
+        words = ["mount", self.url_of(volume), path, "--cache-size", 0, *options]
+        mount = Program(words, self.home / f"{name}.log", env=self.env | running(release or self.release))
+        mount.start()
+        self.mounts[name] = mount
+        return path
+
+    @contextlib.contextmanager
+    def mounted(self, volume: str = "test", *options: object) -> Iterator[Path]:
+        yield self.attach("mnt", volume, *options)
+        self.run("umount", self.home / "mnt")
+        assert self.mounts.pop("mnt").wait() == 0
+
+    def await_health(self) -> None:
+        wait_for(lambda: not self.run("status", "--check", self.address, check=False).returncode, "health", 90, every_s=0.5)
+
+
+def await_mirror(source: Site, mirror: Site) -> None:
+    """Wait until the mirror has all records of its source, and their data."""
+    source.run("backup", "run", source.address)  # this leaves nothing to do in the background
+    index = mirror.answer("mirror", "status", mirror.address)["source_index"]
+
+    def has_all() -> bool:
+        status = mirror.answer("mirror", "status", mirror.address)
+        assert not status["halted"], status
+        return not status["trouble"] and status["index"] >= max(index, status["source_index"]) and not status["data_lag_ms"]
+
+    wait_for(has_all, "the mirror", every_s=0.2)
+
+
+def fill(root: Path) -> None:
+    (project := root / "project").mkdir()
+    os.setxattr(project, "system.posix_acl_access", ACL)
+    os.setxattr(project, "system.posix_acl_default", ACL)
+    for name, size in SIZES.items():
+        (project / name).write_bytes(random.Random(name).randbytes(size // 2) + b"a" * (size // 2))
+    (root / "packed").mkdir()
+    for number in range(200):
+        (root / f"packed/{number}").write_bytes(random.Random(number).randbytes(6000))
+    with open(project / "sparse", "wb") as file:
+        file.seek(70 << 20)
+        file.write(b"end")
+    os.link(project / "block", root / "second name")
+    os.symlink("project/large", root / "link")
+    os.mkfifo(root / "fifo")
+    os.setxattr(project / "inline", "user.note", b"kept")
+    (project / "removed").write_bytes(b"in the trash" * 1000)
+    (project / "removed").unlink()
+
+
+def tree(root: Path) -> dict[str, object]:
+    """Describe all files below a directory, in the order of its listings."""
+    files: dict[str, object] = {}
+    for folder, directories, names in os.walk(root):
+        files[f"listing of {Path(folder).relative_to(root)}"] = os.listdir(folder)
+        for path in [Path(folder, name) for name in (*directories, *names)]:
+            about = path.lstat()
+            content = os.readlink(path) if path.is_symlink() else ""
+            if stat.S_ISREG(about.st_mode):
+                content = hashlib.sha256(path.read_bytes()).hexdigest()
+            xattrs = {} if path.is_symlink() else {name: os.getxattr(path, name) for name in os.listxattr(path)}
+            numbers = about.st_mode, about.st_uid, about.st_gid, about.st_nlink, about.st_size, about.st_mtime_ns
+            files[str(path.relative_to(root))] = (*numbers, content, xattrs)
+    return files
+
+
+def inventory(site: Site, key: Path) -> dict[str, object]:
+    """Return all that an upgrade must keep."""
+    kept: dict[str, object] = {"grants": site.answer("grant", "list", site.address)}
+    for volume, options in (("test", ()), ("secret", ("--key-file", key))):
+        with site.mounted(volume, *options) as root:
+            kept[volume], kept[f"snapshot of {volume}"] = tree(root), tree(root / "project/.snapshots/first")
+            kept[f"trash of {volume}"] = tree(root / ".trash")
+        for verb in ("quota", "trash"):
+            kept[f"{verb} list of {volume}"] = site.answer(verb, "list", site.url_of(volume))
+    return kept
+
+
+def bytes_in(directory: Path) -> dict[Path, str]:
+    """Return a digest of each file. LMDB's table of readers has no data, and every reader rewrites it."""
+    files = [path for path in directory.rglob("*") if path.is_file() and path.name != "lock.mdb"]
+    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+
+
+def stored_format(directory: Path) -> int:
+    with contextlib.closing(LmdbStore.open(directory / "state", create=False, readonly=True)) as store:
+        return codec.decode_counter(store.get(keys.FORMAT))
+
+
+@pytest.mark.timeout(600)
+def test_a_cluster_with_a_mirror_and_backups_keeps_everything(home: Path, old: Path) -> None:
+    (key := home / "volume.key").write_text(os.urandom(32).hex())
+    key.chmod(0o600)
+    with Site(home, 3) as east, contextlib.ExitStack() as stack:
+        east.create(old)
+        east.run("format", east.url_of("secret"), "--store", east.store, "--compression", "zstd", "--key-file", key)
+        west = stack.enter_context(east.create_mirror())
+        west.server.start()
+        east.run("grant", "add", "laptop", f"{east.url}", "--as", "1000:1000", "--mode", "read-only")
+        for volume, options in (("test", ()), ("secret", ("--key-file", key))):
+            with east.mounted(volume, *options) as root:
+                fill(root)
+                east.run("quota", "set", root / "project", "--bytes", "1GiB", "--inodes", 100)
+                east.run("quota", "set", root, "--user", 1001, "--bytes", "5MiB")
+                east.run("snapshot", "create", root / "project", "first")
+                (root / "project/large").write_bytes(b"newer than the snapshot")
+        [old_backup] = east.answer("backup", "run", east.url)
+        before = inventory(east, key)
+        assert before["test"]["project"][-1]["system.posix_acl_default"] == ACL
+        assert "removed" in str(before["trash of test"])
+        await_mirror(east, west)
+
+        for site in (east, west):
+            site.stop()
+            site.install(ROOT)
+        for site in (west, east):
+            site.start_nodes()
+        east.await_health()
+        assert inventory(east, key) == before
+        await_mirror(east, west)
+        assert inventory(west, key) == before
+        for volume, options in (("test", ()), ("secret", ("--key-file", key))):
+            east.run("fsck", east.url_of(volume), "--deep", *options)
+        east.run("cluster", "verify", east.address)
+
+        with east.mounted() as root:
+            (root / "later").write_bytes(b"after the upgrade" * 100_000)
+            (root / "packed/0").rename(root / "packed/1")
+            with pytest.raises(OSError, match="quota"):
+                [(root / f"project/{number}").touch() for number in range(100)]
+            after = tree(root)
+        east.run("backup", "verify", east.address)
+        restore = ("backup", "restore", east.url, east.url_of("copy"))
+        assert "only 0.4.0 can restore it" in east.refusal(*restore, "--backup", old_backup["name"])
+        east.run(*restore)
+        with east.mounted("copy") as root:
+            assert tree(root) == after
+        await_mirror(east, west)
+        east.await_health()
+
+        west.run("mirror", "switchover", west.address, "--yes")
+        with west.mounted() as root:
+            assert tree(root) == after
+            (root / "at the new owner").write_bytes(b"west")
+            after = tree(root)
+        await_mirror(west, east)
+        with east.mounted() as root:
+            assert tree(root) == after
+        for site in (east, west):
+            site.stop()
+            assert {stored_format(site.data(name)) for name in site.nodes} == {10}
+        west.install(old)
+        with pytest.raises(ProgramError, match="the state has format 10"):
+            west.server.start()
+
+
+def test_a_follower_that_was_behind_gets_an_image_and_old_nodes_are_refused(home: Path, old: Path) -> None:
+    with Site(home, 3) as site:
+        site.create(old)
+        site.nodes["n3"].stop()
+        with site.mounted() as root:
+            for name in ("a", "b"):
+                (root / name).write_text(name)
+            (root / "a").rename(root / "b")  # the new rules would give this name another cookie
+        site.nodes["n3"].start()
+        site.await_health()
+        site.nodes["n3"].stop()
+        site.run("snapshot", "create", site.url, "missed")
+        site.stop()
+        site.install(ROOT, "n1", "n2")
+        site.start_nodes()
+        for name in ("n1", "n3"):
+            wait_for(lambda name=name: "run the same release on both" in site.log(name), f"the advice at {name}")
+        site.nodes["n3"].stop()
+        site.install(ROOT, "n3")
+        site.nodes["n3"].start()
+        site.same_state()
+
+
+def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_it(home: Path, old: Path) -> None:
+    with Site(home) as site:
+        site.create(old)
+        while True:  # repeat this if a checkpoint has happened to include the last change
+            with site.mounted() as root:
+                (root / "file").write_text("acknowledged")
+            index = site.answer("status", site.address)["server"]["index_applied"]
+            site.server.kill()
+            with contextlib.closing(LmdbStore.open(site.data() / "state", create=False, readonly=True)) as state:
+                if state.index < index:
+                    break
+            site.server.start()
+        before = bytes_in(site.data())
+        site.install(ROOT)
+        with pytest.raises(ProgramError, match=r"Start it with 0\.4\.0, stop it cleanly"):
+            site.server.start()
+        assert ADVICE in site.refusal("fsck", "--data", site.data())
+        node = ("--name", "n1", "--listen", site.address, "--insecure")
+        assert ADVICE in site.refusal("cluster", "init", "--data", site.data(), *node)
+        assert bytes_in(site.data()) == before
+        for release in (old, ROOT, old, ROOT):  # there is a way back until the first change
+            site.install(release)
+            site.server.start()
+            assert site.server.stop() == 0
+        site.server.start()
+        with site.mounted() as root:
+            assert (root / "file").read_text() == "acknowledged"
+        site.server.kill()
+        site.server.start()
+
+
+def test_mounts_and_commands_are_refused_in_both_directions(home: Path, old: Path) -> None:
+    with Site(home) as site:
+        site.create(old)
+        for server, client in ((old, ROOT), (ROOT, old)):
+            site.server.stop()
+            site.install(server)
+            site.server.start()
+            with pytest.raises(ProgramError, match="Use the same release of keelfs on both sides"):
+                site.attach("refused", release=client)
+            for words in (("status", site.address), ("quota", "set", site.url, "--bytes", "1GiB"), ("fsck", site.url)):
+                assert ADVICE in site.refusal(*words, release=client)
+            assert "1073741824" not in str(site.answer("quota", "list", site.url))
+
+
+def test_a_mount_is_not_taken_over(home: Path, old: Path) -> None:
+    (installed := home / "installed").symlink_to(old)
+    with Site(home) as site:
+        site.create(old)
+        root = site.attach("mnt", "test", "--takeover", release=installed)
+        with open(root / "file", "wb", buffering=0) as file:
+            file.write(b"before")
+            installed.unlink()
+            installed.symlink_to(ROOT)
+            assert "unmount and mount again" in site.refusal("client", "upgrade", root, release=ROOT)
+            file.write(b" and after")
+        assert (root / "file").read_bytes() == b"before and after"
+
+
+def test_mirrors_and_sources_are_refused_in_both_directions(home: Path, old: Path) -> None:
+    def await_trouble(text: str) -> None:
+        wait_for(lambda: text in west.answer("mirror", "status", west.address).get("trouble", ""), text, every_s=0.2)
+
+    with Site(home) as east:
+        east.create(old)
+        with east.create_mirror() as west:
+            west.server.start()
+            await_mirror(east, west)
+            west.stop()
+            east.run("snapshot", "create", east.url, "missed")
+            west.install(ROOT)
+            west.server.start()
+            await_trouble("runs KeelFS 0.4.0")
+            index = west.answer("mirror", "status", west.address)["index"]
+            west.refusal("mirror", "promote", west.address, "--yes")
+            assert ADVICE in west.refusal("quota", "set", west.url, "--bytes", "1GiB")
+            east.run("snapshot", "create", east.url, "not fenced")
+
+            for site, release in ((east, ROOT), (west, old)):
+                site.stop()
+                site.install(release)
+                site.server.start()
+            await_trouble("upgrade the program that has connected")
+
+            west.stop()
+            west.install(ROOT)
+            west.server.start()
+            await_trouble("cannot apply them; rebuild this mirror with: keelfs mirror create --replace")
+            assert west.answer("mirror", "status", west.address)["index"] == index
+            west.run("mirror", "create", "--replace", "--data", west.data())
+            west.server.wait()
+            west.server.start()
+            await_mirror(east, west)
+
+
+def test_old_backups_need_the_old_release_and_dumps_do_not(home: Path, old: Path) -> None:
+    for name in ("restored", "loaded"):
+        (home / name).mkdir()
+    with Site(home) as site, Site(home / "restored") as restored, Site(home / "loaded") as loaded:
+        site.create(old)
+        with site.mounted() as root:
+            fill(root)
+            before = tree(root)
+        site.run("volume", "dump", site.url, home / "dump")
+        site.run("backup", "run", site.url)
+        site.stop()
+        objects, restore = bytes_in(home / "objects"), ("backup", "restore", site.store, "--data", restored.data())
+        for words in (restore, ("backup", "verify", site.store)):
+            assert ADVICE in site.refusal(*words, release=ROOT)
+        assert bytes_in(home / "objects") == objects
+
+        loaded.install(ROOT)
+        loaded.server.start()
+        loaded.run("volume", "load", home / "dump", loaded.url)
+        loaded.run("fsck", loaded.url, "--deep")
+        with loaded.mounted() as root:
+            assert tree(root) == before
+
+        site.run(*restore)
+        for release in (old, ROOT):
+            restored.stop()
+            restored.install(release)
+            restored.server.start()
+        with restored.mounted() as root:
+            assert tree(root) == before
+
+
+def test_new_backups_replace_the_old_ones_of_an_unchanged_volume(home: Path, old: Path) -> None:
+    with Site(home) as site:
+        site.create(old)
+        with site.mounted() as root:
+            (root / "file").write_bytes(b"x" * 100_000)
+        [old_backup] = site.answer("backup", "run", site.url)
+        site.stop()
+        site.install(ROOT)
+        site.server.start()
+        site.run("volume", "set", site.url, "--backup-interval", "1s", "--backup-count", 2)
+        wait_for(lambda: old_backup["name"] not in site.run("backup", "list", site.url).stdout, "the expiry", every_s=0.5)
+        site.run("backup", "verify", site.address)
+        site.lose()
+        keelfs("backup", "restore", site.store, "--data", site.data())
+        site.server.start()
+        with site.mounted() as root:
+            assert (root / "file").read_bytes() == b"x" * 100_000
