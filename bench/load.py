@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from bench.programs import BenchError
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
@@ -71,7 +72,7 @@ class Session(asyncio.Protocol):
         host, _, port = address.rpartition(":")
         transport, session = await asyncio.get_running_loop().create_connection(cls, host, int(port), ssl=tls)
         session._transport = transport  # noqa: SLF001
-        frame = pb.ClientFrame(attach=pb.Attach(volume=volume, client="bench", protocol=1))
+        frame = pb.ClientFrame(attach=pb.Attach(volume=volume, client="bench", protocol=wire.PROTOCOL))
         transport.write(MAGIC + framed(frame.SerializeToString()))
         session.root = (await session._attached).root  # noqa: SLF001
         return session

@@ -75,7 +75,6 @@ from keelfs.fuseclient.kernel.suid_probe import exec_checks_again
 from keelfs.fuseclient.kernel.watchdog import watchdog
 from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
-from keelfs.fuseclient.passthrough.records import PassthroughNotes
 from keelfs.fuseclient.storing_status import StoringStatus, listing_of
 from keelfs.objects.durations import StoreMeter
 from keelfs.objects.stores import is_local
@@ -254,8 +253,6 @@ async def _serve_parts(
     is_read_only = config.mounts or options.read_only
     _check_idmap(config, options, meta.terms)
     _check_snapshot_options(config, meta.attachment)
-    if worker is not None:
-        PassthroughNotes(worker.records.notes).copies()  # refuse unreadable ones while the earlier worker can still go on
     config = config.with_terms(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()

@@ -325,7 +325,7 @@ class Attach(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     LAGGING_TIMES_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
-    """The version of this protocol, which is 1."""
+    """The version of this protocol, which is 2."""
     volume: _builtins.str
     """The name of the volume."""
     subdir: _builtins.bytes
@@ -3497,9 +3497,7 @@ class CreateFile(_message.Message):
     kill_priv: _builtins.bool
     """As in CommitSlices."""
     preallocated: _builtins.int
-    """How many bytes to allocate from the start of the file, as Fallocate does with FALLOC_FL_KEEP_SIZE. At most 64 MiB. It is
-    ignored until the cluster has format 10.
-    """
+    """How many bytes to allocate from the start of the file, as Fallocate does with FALLOC_FL_KEEP_SIZE. At most 64 MiB."""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """The caller."""

@@ -498,7 +498,6 @@ class Archiver:
                 history is timeline_end.History.HAS_IT
                 and is_own
                 and is_usable
-                and end.about.is_replayable
                 and await timeline_end.can_replay(changelog, end.point)
             ):
                 self._own_timeline = archive.id, newest

@@ -43,9 +43,6 @@ EXEMPT = {
     ),
     "readers store these, and tests/unit/test_changes.py has an example": ("keelfs/protocol/cursors.py",),
     "Linux defines this": ("protos/attr_layout.py:ACL_IDS:",),
-    "0.4.0 did not store these; tests/formats/test_unreleased.py has examples": (
-        *("keelfs/core/cluster/history.py", "keelfs/core/codec.py:_SESSION_TIMERS:"),
-    ),
     "LMDB defines these": ("metaserver/store/page_walk.py",),
     "both orders give the same bytes": (
         *("keelfs/objects/inline.py:_FOOTER:", "keelfs/core/cluster/catalog.py:decode_group:"),

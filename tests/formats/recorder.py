@@ -50,7 +50,7 @@ class Recorder:
         self._changelog.open(Point(2, self.state.digest), ())
         self._archive.create()
         timeline = self._archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline(created_ns=self.wall_ns))
-        base_info = changelog_pb2.ArchivedBase(digest=self.state.digest, created_ns=self.wall_ns)
+        base_info = changelog_pb2.ArchivedBase(digest=self.state.digest, created_ns=self.wall_ns, is_replayable=True)
         with closing(self.state.view()) as view:
             self._base = self._archive.add_base(1, timeline, 2, base_info, view.copy())
 

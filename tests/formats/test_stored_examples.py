@@ -12,11 +12,13 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from keelfs import __version__
 from keelfs.admin.backup.replay import _records
+from keelfs.base.errors import ClientError
 from keelfs.core import keys
 from keelfs.core.entry import RaiseFormat
 from keelfs.core.operations import OPERATIONS
 from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica import log_format
+from keelfs.raft.errors import LogCorrupt
 from tests.formats import examples, history, objects, proto_changes
 from tests.kit.repository import ROOT
 
@@ -30,6 +32,12 @@ ADVICE = "add a step to tests/formats/script.py, and run `make formats`"
 )
 def test_stored_format_examples_of_each_release_still_decode_to_the_same_values(version: str, example: str) -> None:
     examples.check(RELEASES[version], example)
+
+
+@pytest.mark.parametrize("example", ["node", "backups", "takeover records"])
+def test_the_logs_and_takeover_records_of_the_withdrawn_release_are_refused(example: str) -> None:
+    with pytest.raises((ClientError, LogCorrupt), match=r"only 0\.4\.0 can|unmount and mount again"):
+        examples.read(RELEASES["0.4.0"], example)
 
 
 @pytest.mark.parametrize("version", RELEASES)
@@ -80,8 +88,6 @@ def test_the_newest_example_backup_contains_every_kind_of_state_record() -> None
     kinds = {name: key for name, key in vars(keys).items() if isinstance(key, bytes)}
     assert {kind.prefix for kind in keys.TABLE} <= set(kinds.values())
     written_keys: set[bytes] = set()
-    if NEWEST.name == "0.4.0":  # its format had no positions and no notes on lags
-        del kinds["POSITION"], kinds["BACKUP_LAG"]
     with examples.unpacked(NEWEST), history.replayed(on_record=lambda state: written_keys.update(dict(state.full_scan()))):
         assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written_keys)] == [], ADVICE
 
@@ -90,10 +96,10 @@ def test_newly_generated_format_examples_round_trip() -> None:
     examples.check_round_trip()
 
 
-@pytest.mark.parametrize("heading", ["0.4.0", "0.4.0 (2027-01-31)", "[0.4.0] - 2027-01-31"])
+@pytest.mark.parametrize("heading", ["0.5.0", "0.5.0 (2027-01-31)", "[0.5.0] - 2027-01-31"])
 def test_the_examples_of_a_released_version_are_not_overwritten(tmp_path: Path, heading: str) -> None:
     (changelog := tmp_path / "CHANGELOG.md").write_text(f"## Unreleased\n\n## {heading}\n")
-    (release := tmp_path / "0.4.0").mkdir()
+    (release := tmp_path / "0.5.0").mkdir()
     with pytest.raises(FileExistsError, match="is released"):
         examples.generate(release, changelog)
     assert list(release.iterdir()) == []

@@ -28,7 +28,7 @@ from typing import Final
 
 from keelfs.admin.backup import later_revocations
 from keelfs.admin.backup.rehearsal import run_fsck
-from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly
+from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly, refuse_if_old
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.fsck.findings import Findings
@@ -136,6 +136,9 @@ class _VolumeData:
 def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
     """Restore a cluster, or one Raft group, from an archive. Raises ClientError and ObjectStoreError."""
     archive, report = source.archive, RestoredCluster()
+    bases = [base for base in archive.bases(options.group or FIRST) if not 0 < options.until_ns < base.created_ns]
+    if bases:  # the replay would refuse it too, but only after the first changes
+        refuse_if_old(archive, bases[-1])
     if not options.force:
         _require_abandoned(source, options)
     _prepare(options)

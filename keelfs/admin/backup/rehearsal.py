@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, is_old
 from keelfs.admin.backup.source import describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
@@ -266,11 +266,12 @@ def _replay_earlier(
 ) -> dict[Base, int]:
     """For each base except `replayed`, rebuild the newest earlier backup that depends on it.
 
-    Return the last intact index of each base whose replay has failed. No replay starts after `limit_s`.
+    Return the last intact index of each base whose replay has failed. No replay starts after `limit_s`. The backups of 0.4.0
+    are skipped.
     """
     listed, intact_up_to = archive.volumes()[1], {}
     dependents = inventory.by_base(archive.bases(report.group), listed)
-    bases = [base for base in dependents if base is not None and base != replayed and not _is_old(archive, base)]
+    bases = [base for base in dependents if base is not None and base != replayed and not is_old(archive, base)]
     CHANCE.shuffle(bases)  # so that rehearsals do not always skip the same ones
     deadline_s = time.monotonic() + limit_s
     for position, base in enumerate(bases):
@@ -287,13 +288,6 @@ def _replay_earlier(
             except ArchiveDamaged:
                 intact_up_to[base] = replay.intact_at
     return intact_up_to
-
-
-def _is_old(archive: Archive, base: Base) -> bool:
-    """Whether 0.4.0 has written a base. Only that release can rebuild its backups, which expire like any others."""
-    with contextlib.suppress(ArchiveDamaged):  # the replay reports it
-        return not archive.describe_base(base).is_replayable
-    return False
 
 
 def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: RehearsalReport) -> None:

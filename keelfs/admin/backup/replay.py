@@ -7,6 +7,7 @@ gap or damage is an error, unless the caller has asked for a time before it. res
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -49,16 +50,6 @@ class LogEndsEarly(ArchiveDamaged):
     """A group's log ends before the requested state. The message suggests an --until that works."""
 
 
-class OldBackup(ClientError):
-    """The requested state needs log entries of 0.4.0. Nothing is damaged."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "KeelFS 0.4.0 has made this backup, and only 0.4.0 can restore it. Restore it with 0.4.0, and upgrade the result; "
-            f"or choose a backup that was made after the upgrade ({GUIDE})"
-        )
-
-
 class FurtherGroups(NamedTuple):
     """The Raft groups other than the first, by number.
 
@@ -77,6 +68,22 @@ class FurtherGroups(NamedTuple):
             for group, names in self.missing.items()
             if names
         ]
+
+
+def is_old(archive: Archive, base: Base) -> bool:
+    """Whether 0.4.0 has written a base. Only that release can apply the log that follows it."""
+    with contextlib.suppress(ArchiveDamaged):  # a replay reports it
+        return not archive.describe_base(base).is_replayable
+    return False
+
+
+def refuse_if_old(archive: Archive, base: Base) -> None:
+    """Raise ClientError if 0.4.0 has written a base."""
+    if is_old(archive, base):
+        raise ClientError(
+            "KeelFS 0.4.0 has made this backup, and only 0.4.0 can restore it. Restore it with 0.4.0, and upgrade the result; "
+            f"or choose a backup that was made after the upgrade ({GUIDE})"
+        )
 
 
 def _is_younger(archive: Archive, base: Base, other: Base) -> bool:
@@ -141,6 +148,7 @@ class ArchiveReplay:
             say(f"warning: {reason}; using an older base, and more of the log")
 
     def _install(self, base: Base) -> None:
+        refuse_if_old(self._archive, base)
         description = self._archive.describe_base(base)
         if description.state_bytes > (free := shutil.disk_usage(self._directory).free):
             raise ClientError(
@@ -227,8 +235,6 @@ class ArchiveReplay:
                 entry = log_format.decode_entry(record.index, record.payload)
                 if (backup is not None and record.index > backup.at) or 0 < self._target.until_ns < entry.wall_ns:
                     return True
-                if not entry.epoch and log_format.is_old(record.payload):
-                    raise OldBackup
                 self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
                 self._digest = record.digest
                 if store.digest != record.digest:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.errors import FsError, Refusal
+from keelfs.client.session.meta_stream import PROTOCOL
 from keelfs.core.declaration import Does, Retry
 from keelfs.core.operations import REQUESTS, requests_that
 from keelfs.protos import meta_pb2 as pb
@@ -366,7 +367,7 @@ class Session:
             client=client,
             open_inodes=list(self._held) if self.id else (),
             position=self.position,
-            protocol=1,
+            protocol=PROTOCOL,
             acknowledges=True,
             lagging_times=True,
             wakes=self.is_dormant,

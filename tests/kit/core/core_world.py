@@ -71,12 +71,12 @@ class StrictTxn(DictTxn):
 class World:
     """A state with one volume and one session; each op is an entry of its own, one second after the last."""
 
-    def __init__(self, settings_json: str = "{}", txn: DictTxn | None = None, state_format: int = formats.NEWEST) -> None:
+    def __init__(self, settings_json: str = "{}", txn: DictTxn | None = None) -> None:
         self.txn = StrictTxn() if txn is None else txn
         self.index = 0
         self.waited_ns = 0
         self.log: list[Entry] = []
-        setup = CreateVolume("vol", settings_json, 0, 0, 0o777), RaiseFormat(state_format)
+        setup = CreateVolume("vol", settings_json, 0, 0, 0o777), RaiseFormat(formats.NEWEST)
         result, _ = self.apply(*[Item(0, 0, 0, op) for op in setup])
         assert result.inode is not None
         self.volume = result.first

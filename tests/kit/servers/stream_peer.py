@@ -17,7 +17,7 @@ from keelfs.config import own_certificates
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.replica.replication import replication_for
 from keelfs.metaserver.server import Server
-from keelfs.protocol import releases
+from keelfs.protocol import releases, wire
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
 from keelfs.tls.contexts import TlsFiles, contexts_of
@@ -58,7 +58,7 @@ class Peer:
 
     async def attach(self, volume: str = "vol", **fields: Any) -> Peer:
         """Attach to a volume. Raises Disconnected if the server refuses."""
-        fields = {"protocol": 1, "client": "test"} | fields
+        fields = {"protocol": wire.PROTOCOL, "client": "test"} | fields
         stream = await self._connected()
         self.attached = await asyncio.wait_for(stream.attach(meta_pb2.Attach(volume=volume, **fields)), DEADLINE_S)
         return self

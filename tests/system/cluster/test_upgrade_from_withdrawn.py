@@ -18,8 +18,12 @@ from typing import Any
 import pytest
 
 from jepsen.programs import Program, ProgramError
+from keelfs.admin.node.node_directory import state_index
 from keelfs.core import codec, keys
 from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.recovery import read_entries
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.releases import ROOT, WITHDRAWN, running, unpack
@@ -69,7 +73,7 @@ class Site(Cluster):
         """Found the cluster, and create its volume."""
         self.install(release)
         if self.founded:
-            self.run("cluster", "certs", "ca", "--dir", self.plan.certs)
+            self.run("cluster", "certs", "init", self.plan.certs)
             self.run("cluster", "certs", "client", "admin", "--dir", self.plan.certs)
             self.remember_certificates()
         for number, node in enumerate(self.plan.nodes):
@@ -78,7 +82,7 @@ class Site(Cluster):
                 self.run("cluster", *verb, *self._node_options(node.name, self.data(node.name), node.listen))
             self.nodes[node.name].start()
             if number:
-                self.run("cluster", "promote", self.plan.nodes[0].listen, node.name)
+                self.run("cluster", "promote", node.name, self.plan.nodes[0].listen)
         self.run("format", self.url, "--store", self.store)
 
     def _node_options(self, name: str, data: Path, listen: str) -> tuple[object, ...]:
@@ -280,15 +284,17 @@ def test_a_follower_that_was_behind_gets_an_image_and_old_nodes_are_refused(home
 def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_it(home: Path, old: Path) -> None:
     with Site(home) as site:
         site.create(old)
+        root = site.attach("mnt")
         while True:  # repeat this if a checkpoint has happened to include the last change
-            with site.mounted() as root:
-                (root / "file").write_text("acknowledged")
-            index = site.answer("status", site.address)["server"]["index_applied"]
+            (root / "file").write_text("acknowledged")
             site.server.kill()
-            with contextlib.closing(LmdbStore.open(site.data() / "state", create=False, readonly=True)) as state:
-                if state.index < index:
-                    break
+            owner = load_identity(RealDisk(), str(site.data())).owner
+            if max(entry.index for entry in read_entries(RealDisk(), str(site.data() / "wal"), owner)) > state_index(
+                site.data()
+            ):
+                break
             site.server.start()
+        site.kill_mount("mnt")
         before = bytes_in(site.data())
         site.install(ROOT)
         with pytest.raises(ProgramError, match=r"Start it with 0\.4\.0, stop it cleanly"):
@@ -297,7 +303,7 @@ def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_i
         node = ("--name", "n1", "--listen", site.address, "--insecure")
         assert ADVICE in site.refusal("cluster", "init", "--data", site.data(), *node)
         assert bytes_in(site.data()) == before
-        for release in (old, ROOT, old, ROOT):  # there is a way back until the first change
+        for release in (old, ROOT):
             site.install(release)
             site.server.start()
             assert site.server.stop() == 0
@@ -413,7 +419,7 @@ def test_new_backups_replace_the_old_ones_of_an_unchanged_volume(home: Path, old
         site.stop()
         site.install(ROOT)
         site.server.start()
-        site.run("volume", "set", site.url, "--backup-interval", "1s", "--backup-count", 2)
+        site.run("volume", "set", site.url, "--backup-interval", "1s", "--backups", 2)
         wait_for(lambda: old_backup["name"] not in site.run("backup", "list", site.url).stdout, "the expiry", every_s=0.5)
         site.run("backup", "verify", site.address)
         site.lose()

@@ -12,6 +12,7 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple
 
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, framed
 
@@ -109,7 +110,7 @@ class Stream(asyncio.Protocol):
             settings_json=SETTINGS,
             ttl_ms=service.ttl_ms,
             resumed=resumed,
-            protocol=1,
+            protocol=wire.PROTOCOL,
             volume_id=service.volume_id,
             addresses=service.addresses,
         )

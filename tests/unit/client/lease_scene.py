@@ -123,7 +123,7 @@ class Mount:
 
 
 def renames_directories_locally(mount: Mount) -> None:
-    """Make a mount put renames of directories into its journal, as one of 0.4.0 does."""
+    """Make a mount put renames of directories into its journal, which the server must not rely on mounts to avoid."""
     router = mount.meta.router
     local_cost = router._local_cost
     router._local_cost = lambda kind, message, named, subdirectories: local_cost(

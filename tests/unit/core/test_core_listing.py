@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import reads
-from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT
 from keelfs.core.listing_position import ListingPosition
 from tests.kit.budget import Budget
@@ -97,13 +96,12 @@ def test_a_file_renamed_within_its_directory_is_listed_once(names: list[bytes], 
     assert sorted(listed_inos) == sorted(inode.ino for inode in inos if inode is not None)
 
 
-@pytest.mark.parametrize(("state_format", "expected"), [(formats.OLDEST, [b"b", b"a"]), (formats.NEWEST, [b"a", b"b"])])
-def test_a_replaced_name_keeps_its_place_except_in_the_old_format(state_format: int, expected: list[bytes]) -> None:
-    world = World(state_format=state_format)
+def test_a_replaced_name_keeps_its_place() -> None:
+    world = World()
     for name in (b"a", b"b", b"new"):
         world.do(e.Create(world.root, name, 0o644, 0, True, ROOT))
     world.do(e.Rename(world.root, b"new", world.root, b"a", 0, ROOT))
-    assert [entry.name for entry in reads.readdir(world.txn, world.root, 0, 10).entries] == expected
+    assert [entry.name for entry in reads.readdir(world.txn, world.root, 0, 10).entries] == [b"a", b"b"]
 
 
 @pytest.mark.parametrize("width", range(2, 62))

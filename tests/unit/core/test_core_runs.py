@@ -197,9 +197,8 @@ def test_a_run_is_equivalent_to_its_single_changes(budget: Budget) -> None:
     assert outcomes.keys() >= {errno.EDQUOT, errno.EINVAL, errno.EPERM, errno.ENOENT}
 
 
-@pytest.mark.parametrize(("state_format", "allocated"), [(9, 0), (10, 8192)])
-def test_a_step_preallocates_from_format_10_on(state_format: int, allocated: int) -> None:
-    world = World(state_format=state_format)
+def test_a_step_preallocates() -> None:
+    world, allocated = World(), 8192
     assert world.do(file(world.root, b"f", 0, preallocated=8192)).inode.allocated == allocated
     assert not invariants.check(world.txn)
 

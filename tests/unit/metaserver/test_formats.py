@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import closing
 from pathlib import Path
 
 import grpc
 import pytest
 
 from keelfs.base.exit_codes import ServerExitCode
+from keelfs.core import codec, keys, machine
 from keelfs.core import entry as ops
-from keelfs.core import machine
 from keelfs.core.cluster import formats
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.server import run_server
+from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import admin_pb2, raft_pb2, recalls
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.core.core_world import DictTxn
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.raft_nodes import digests, grown_cluster
@@ -93,27 +97,27 @@ async def test_finalize_enables_new_operations_and_locks_out_old_releases(
     assert f"the state has format {NEW}, and this release supports" in await refusal(tmp_path)
 
 
-async def test_listings_have_no_fixed_end_while_a_replaced_name_still_moves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def has_end_and_moves_cookies() -> tuple[bool, bool]:
-        peer = await harness.peer()
-        page = await peer.read(readdir=pb.ReadDir(ino=peer.root))
-        return page.next_cookie != 0, peer.attached.moves_cookies
+async def test_the_first_entry_with_a_position_raises_the_withdrawn_format() -> None:
+    """A mirror's own entries have no position. If they raised it, its digests would differ from its source's."""
+    txn = DictTxn()
+    txn.put(keys.FORMAT, codec.encode_counter(formats.WITHDRAWN))
+    for epoch, stored in ((0, formats.WITHDRAWN), (7, OLD)):
+        machine.apply(txn, ops.Entry(1, 1, (), epoch=epoch))
+        assert (codec.decode_counter(txn.get(keys.FORMAT)), formats.of_state(txn)) == (stored, OLD)
 
-    monkeypatch.setattr(formats, "NEWEST", formats.STABLE_COOKIES - 1)
-    async with serving(tmp_path) as harness:
-        assert await has_end_and_moves_cookies() == (False, True)
-        monkeypatch.setattr(formats, "NEWEST", formats.STABLE_COOKIES)
-        await finalize(harness)
-        assert await has_end_and_moves_cookies() == (True, False)
+
+async def test_an_entry_of_the_withdrawn_release_is_not_applied(tmp_path: Path) -> None:
+    with closing(LayeredStore.open(tmp_path)) as store:
+        with pytest.raises(EntryFailed, match=r"only 0\.4\.0 can apply it"):
+            Applier(store).apply(1, 1, raft_pb2.LogEntry(now_ns=1).SerializeToString(), None)
+        assert store.is_clean
 
 
 async def test_a_state_of_an_older_format_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
     async with serving(tmp_path):
         pass
-    monkeypatch.setattr(formats, "OLDEST", NEW)
+    monkeypatch.setattr(formats, "WITHDRAWN", NEW)
     monkeypatch.setattr(formats, "NEWEST", NEW)
     assert f"the state has format {OLD}, and this release supports {NEW} to {NEW}: dump its volumes" in await refusal(tmp_path)
 

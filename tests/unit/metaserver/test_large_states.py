@@ -75,7 +75,7 @@ async def test_closing_the_state_store_during_an_image_copy_fails_the_copy_clean
     "name", ["no file", "no LMDB file", "a page is missing", "no changes", "a newer format", "an older format"]
 )
 async def test_an_invalid_lmdb_copy_is_refused(layered: Node, other: Node, tmp_path: Path, name: str) -> None:
-    unknown = {"a newer format": formats.NEWEST + 1, "an older format": formats.OLDEST - 1}
+    unknown = {"a newer format": formats.NEWEST + 1, "an older format": formats.WITHDRAWN - 1}
     await fill(other, unknown.get(name, formats.NEWEST))
     first, *file, second, changes = (await other.applier.capture()).chunks()
     file = {"no file": [], "no LMDB file": [b"x" * 16384], "a page is missing": [b"".join(file)[:-4096]]}.get(name, file)

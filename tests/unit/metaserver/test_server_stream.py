@@ -46,7 +46,7 @@ async def test_attach_to_a_subdirectory_roots_the_session_there(tmp_path):
         ({"volume": "other"}, End.NOT_FOUND, "no-volume"),
         ({"subdir": b"missing"}, End.NOT_FOUND, "no-subdir"),
         ({"subdir": b"file"}, End.INVALID_ARGUMENT, "not-a-directory"),
-        ({"protocol": 2}, End.INVALID_ARGUMENT, "protocol"),
+        ({"protocol": 1}, End.INVALID_ARGUMENT, "protocol"),
         ({"session": 4711, "secret": b"x"}, End.NOT_FOUND, "no-session"),
     ],
 )
@@ -55,7 +55,7 @@ async def test_an_invalid_attach_is_refused_with_its_reason(tmp_path, fields, co
         first = await harness.peer()
         assert not (await first.create(b"file")).errno
         stranger = harness.stranger()
-        attach = meta_pb2.Attach(**({"volume": "vol", "protocol": 1} | fields))
+        attach = meta_pb2.Attach(**({"volume": "vol", "protocol": wire.PROTOCOL} | fields))
         await stranger.send(meta_pb2.ClientFrame(attach=attach))
         ending = await stranger.ending()
         assert ending[:2] == (code, reason)
@@ -294,8 +294,8 @@ async def test_a_malformed_frame_closes_only_its_own_stream(tmp_path, attached):
     [
         meta_pb2.ClientFrame(),
         meta_pb2.ClientFrame(requests=[b""]),
-        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=1), requests=[b""]),
-        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=1, subdir=b"x" * 5000)),
+        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL), requests=[b""]),
+        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL, subdir=b"x" * 5000)),
     ],
 )
 async def test_the_first_frame_must_be_an_attach_alone(tmp_path, frame):
@@ -308,7 +308,7 @@ async def test_the_first_frame_must_be_an_attach_alone(tmp_path, frame):
 async def test_a_second_attach_ends_the_stream(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
-        await peer.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=1)))
+        await peer.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL)))
         assert (await peer.ending())[:2] == (End.INVALID_ARGUMENT, "bad-frame")
 
 

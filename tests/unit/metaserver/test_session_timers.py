@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keelfs.core import entry as ops
-from keelfs.core import keys, reads
-from keelfs.core.cluster import formats
+from keelfs.core import reads
 from keelfs.core.model import NO_TIMERS
 from keelfs.metaserver.node_time import first_pause_s
 from keelfs.metaserver.session.dormant import KEPT_S
@@ -21,9 +20,8 @@ class Leaders(Bench):
     """One leader after another, with one session."""
 
     @classmethod
-    async def start(cls, format_number=formats.NEWEST):
+    async def start(cls):
         bench = cls()
-        await bench.writes.call(ops.RaiseFormat(format_number))
         await bench.make_volume()
         bench.elect()
         bench.number = (await open_session(bench, bench.sessions)).id
@@ -159,13 +157,6 @@ async def test_a_woken_session_has_no_timers():
     await bench.lead(62)
     await bench.writes.call(ops.OpenSession(bench.volume.id, bench.volume.root, b"", "", "", bench.number))
     assert bench.timers == NO_TIMERS
-
-
-async def test_an_older_format_keeps_its_session_records():
-    bench = await Leaders.start(formats.SESSION_TIMERS - 1)
-    record = bench.store.get(keys.session(bench.number))
-    await bench.lead(62)
-    assert (bench.session, bench.store.get(keys.session(bench.number))) == (None, record)
 
 
 def test_the_time_as_a_follower_counts_toward_the_first_round_of_a_task():

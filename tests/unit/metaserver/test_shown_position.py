@@ -7,15 +7,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from keelfs.client.session.connector import Connector
-from keelfs.core import entry as ops
-from keelfs.core.cluster import formats, history
+from keelfs.core.cluster import history
 from keelfs.core.cluster.history import START, Position
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.shown_position import ShownPosition
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.core.core_world import DictTxn, World
-from tests.kit.waiting import until
 
 
 def advance(world: World, epoch: int, entries: int) -> None:
@@ -58,11 +55,3 @@ async def test_a_client_attaches_again_if_it_was_shown_more_than_the_new_leader_
     connector._session.position = position
     await Connector._fail_over(connector, Mock(attach=pb.Attach(position=b"checked")), AsyncMock())
     assert connector._redial.called == (position == b"later")
-
-
-@pytest.mark.parametrize("state_format", [formats.POSITIONS - 1, formats.POSITIONS])
-async def test_entries_get_an_epoch_only_once_all_nodes_understand_it(state_format: int) -> None:
-    world, log = World(state_format=state_format), Mock(busy=False)
-    Writes(log, world.txn, lambda: 1, epoch=7).submit(ops.Item(0, 0, 0, ops.SkipNumbers(1)), None, Mock())
-    await until(lambda: log.submit.called)
-    assert log.submit.call_args.args[1].epoch == (7 if state_format == formats.POSITIONS else 0)

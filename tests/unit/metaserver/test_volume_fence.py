@@ -184,7 +184,7 @@ async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) ->
         assert leader_state.tables.open_files.count_of_session(peer.attached.session) == 1
         stranger = harness.stranger()
         await stranger.send(
-            pb.ClientFrame(attach=pb.Attach(volume="vol", protocol=1, open_inodes=range(wire.OPEN_INODES_MAX + 1)))
+            pb.ClientFrame(attach=pb.Attach(volume="vol", protocol=wire.PROTOCOL, open_inodes=range(wire.OPEN_INODES_MAX + 1)))
         )
         assert (await stranger.ending())[1] == "bad-frame"
 

@@ -23,7 +23,6 @@ from keelfs.client.files import access_times
 from keelfs.client.lease import batcher, bulk_work, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import reads
-from keelfs.core.cluster import formats
 from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer, close, write
@@ -363,12 +362,7 @@ async def test_the_times_of_a_directory_wait_for_the_file_that_another_thread_is
 
 
 @pytest.mark.parametrize("data", [b"", b"inline", NEW, NEW * 3])
-@pytest.mark.parametrize("is_finalized", [True, False])
-async def test_a_preallocation_reaches_the_service(
-    both: Scene, monkeypatch: pytest.MonkeyPatch, data: bytes, is_finalized: bool
-) -> None:
-    if not is_finalized:
-        monkeypatch.setattr(formats, "PREALLOCATION", formats.NEWEST + 1)
+async def test_a_preallocation_reaches_the_service(both: Scene, data: bytes) -> None:
     await copy(both, [*FIRST, REST[0]])
     with process(TOOL):
         async with counting(both) as counts:
@@ -377,7 +371,7 @@ async def test_a_preallocation_reaches_the_service(
             await write(both.one.fs, ino, fh, 0, data)
             await close(both.one.fs, ino, fh)
             local = await answer(both.one.fs.attributes.getattr(ino, None))
-    assert counts["fallocate"] == (not is_finalized)
+    assert counts["fallocate"] == 0
     stored = await both.two.find(path)
     assert stored.fields._replace(version=0, data_version=0) == local.fields._replace(version=0, data_version=0)
     assert await both.two.read(path) == data

@@ -7,17 +7,14 @@ import errno
 import mmap
 import os
 import socket
-import struct
 import time
 from unittest import mock
 
 import pytest
 
-from keelfs.base.errors import ClientError
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, Broker, BrokerClient
 from keelfs.fuseclient.passthrough.copy_file import FOR_KERNEL, CopyFile
 from keelfs.fuseclient.passthrough.directory import ABANDONED_S, CopyDirectory, new_path
-from keelfs.fuseclient.passthrough.records import PassthroughNotes
 from keelfs.fuseclient.takeover import descriptors
 from tests.kit.waiting import wait_for
 
@@ -32,12 +29,6 @@ def test_a_mapped_backing_file_is_still_in_use_after_its_descriptor_is_closed(ho
     with mapping:
         assert local.has_users()
     local.close()
-
-
-def test_the_records_of_copies_that_0_4_0_has_made_are_refused_with_advice():
-    notes = mock.Mock(inherited={b"pc" + struct.pack("<Q", 7): bytes(struct.calcsize("<i??32s?I"))})
-    with pytest.raises(ClientError, match="Unmount, and mount again"):
-        PassthroughNotes(notes).copies()
 
 
 def test_a_copy_does_not_count_as_in_memory_if_the_kernel_will_not_say(home):

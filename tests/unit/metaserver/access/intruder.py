@@ -82,7 +82,7 @@ async def intrude(site: Site, name: str, **attach: Any) -> AsyncIterator[Intrude
     try:
         intruder = Intruder(reader, writer)
         writer.write(b"KEELFS1\n")
-        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": 1} | attach))
+        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": wire.PROTOCOL} | attach))
         await reader.readexactly(8)
         intruder.attached = (await intruder.receive()).attached
         yield intruder

@@ -286,18 +286,3 @@ async def test_calls_that_a_mirror_refuses_name_the_owner_and_no_mount(tmp_path)
             assert source.admin in failure.text
             assert "mount" not in failure.text
         assert state_of(source) == before
-
-
-async def test_an_older_source_does_not_run_a_tenants_call_under_the_grant_of_the_mirror(tmp_path, monkeypatch):
-    """Mirrors are upgraded first. A source of 0.4.0 ignores the metadata that names the client."""
-    async with (
-        mirrored(tmp_path) as (source, copy),
-        admin_connection(source.admin) as admin,
-        admin_connection(copy.client("bob")) as bob,
-    ):
-        await source.grant("node:m1", Role.ADMIN)
-        await with_tenant(source, copy, admin)
-        monkeypatch.setattr(forwarding.Forwarding, "client_of", lambda self, connected, *_: connected)
-        failure = await bob("Admin.RemoveTree", volume="vol", path=b"other")
-        await admin.ok("Admin.InodeInfo", volume="vol", path=b"other")
-        assert "upgrade its servers" in failure.text

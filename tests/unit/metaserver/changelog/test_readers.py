@@ -429,10 +429,8 @@ async def is_up_to_date(site):
         return (await stub.Stat(changelog_pb2.StatRequest(confirm=True))).up_to_date
 
 
-@pytest.mark.parametrize("state_format", [9, formats.NEWEST])
-async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up(tmp_path, monkeypatch, state_format):
-    """Regression: each old batch looked like news from the source. In format 9, all counts are 0."""
-    monkeypatch.setattr(formats, "NEWEST", state_format)
+async def test_a_mirror_with_a_backlog_sends_no_heartbeat_until_it_has_caught_up(tmp_path, monkeypatch):
+    """Regression: each old batch looked like news from the source."""
     monkeypatch.setattr(freshness, "HEARTBEAT_S", 1.0)
     async with sites(tmp_path, "west") as (east, west):
         peer = await east.peer()

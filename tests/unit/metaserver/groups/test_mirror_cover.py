@@ -74,14 +74,6 @@ async def test_the_health_of_the_source_reports_a_mirror_that_lacks_a_group(tmp_
         assert await cluster.admin(lambda client: mirrored_groups.forget(client, "far-2")) == ["far-1", "far-2"]
 
 
-async def test_an_old_mirror_of_only_some_volumes_protects_nothing(tmp_path: Path) -> None:
-    async with groups(tmp_path, 1) as cluster:
-        await report(cluster, 1, in_part=True, own_store=True, covers=["vol"])
-        view = await view_of(cluster)
-        assert best_cover(view.mirrors, "vol") is None
-        assert any("has only some volumes" in problem.text + problem.advice for problem in judge(view).problems)
-
-
 def test_the_best_mirror_of_a_volume_is_the_least_lagging_one_with_all_the_data() -> None:
     mirrors = (
         KnownMirror(cluster="shares the store"),

@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-import grpc
 import pytest
 
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
 from keelfs.base.errors import ClientError
 from keelfs.core import keys, reads
-from keelfs.core.cluster import positions, succession
+from keelfs.core.cluster import positions
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.store.errors import StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.protos import changelog_pb2
-from tests.kit.servers.mirrored import create_mirror_data, mirror_stub
+from tests.kit.servers.mirrored import create_mirror_data
 from tests.kit.servers.stream_peer import serving
 from tests.unit.metaserver.feed_reader import feed, records
 
@@ -50,13 +48,10 @@ async def test_the_directory_of_an_old_partial_mirror_is_refused_and_its_state_i
     assert (away / "state/data.mdb").read_bytes() == before
 
 
-async def test_a_source_does_not_switch_over_to_an_old_partial_mirror(tmp_path):
-    async with serving(tmp_path) as source, mirror_stub(source) as stub:
-        held = positions.Holdings(in_part=True, own_store=True, covers=("vol",))
-        await source.server.leader_state.followed_by.report("old", "127.0.0.1:1", 1, 1, held=held)
-        with pytest.raises(grpc.aio.AioRpcError, match="has only some volumes"):
-            await stub.HandOver(changelog_pb2.HandOverRequest(cluster="old", store="file:///tmp/east"))
-        assert succession.fence(source.server.store) is None
+@pytest.mark.parametrize(("is_partial", "covers"), [(b"false", ("vol",)), (b"true", ())])
+async def test_the_position_of_an_old_mirror_is_read_and_a_partial_one_protects_nothing(is_partial, covers):
+    value = b"\x01" + bytes(24) + b'h:1\0node:m1\0["site", false, %b, true, ["vol"], [7]]' % is_partial
+    assert positions.decode(keys.mirrored_by("old"), value).holdings == positions.Holdings("site", False, True, covers, (7,))
 
 
 @pytest.mark.full
