@@ -18,11 +18,12 @@ from typing import Any
 import pytest
 
 from jepsen.programs import Program, ProgramError
-from keelfs.admin.node.node_directory import state_index
+from keelfs.admin.node.node_directory import mirror_source, state_index
 from keelfs.core import codec, keys
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.record import DATA
 from keelfs.raft.log.recovery import read_entries
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, keelfs
@@ -132,6 +133,31 @@ def await_mirror(source: Site, mirror: Site) -> None:
     wait_for(has_all, "the mirror", every_s=0.2)
 
 
+def last_change(directory: Path) -> int:
+    """Return the index of the last entry in a stopped node's log that is not Raft's own."""
+    entries = read_entries(RealDisk(), str(directory / "wal"), load_identity(RealDisk(), str(directory)).owner)
+    return max([entry.index for entry in entries if entry.kind == DATA], default=0)
+
+
+def stop_when_idle(source: Site, mirror: Site | None = None) -> None:
+    """Stop the sites. Repeat that in the rare case that a leader has logged an entry in just that moment."""
+    sites = [source, mirror] if mirror else [source]
+    while True:
+        running_nodes = [(site, name) for site in sites for name, node in site.nodes.items() if node.runs]
+        for site in sites:
+            site.stop()
+        is_idle = all(last_change(site.data(name)) <= state_index(site.data(name)) for site, name in running_nodes)
+        if is_idle and (
+            not mirror or mirror_source(mirror.data()).index == max(map(last_change, map(source.data, source.nodes)))
+        ):
+            return
+        for site, name in running_nodes:
+            site.nodes[name].start()
+        wait_for(lambda: source.answer("status", source.address).get("leader"), "a leader")
+        if mirror:
+            await_mirror(source, mirror)
+
+
 def fill(root: Path) -> None:
     (project := root / "project").mkdir()
     os.setxattr(project, "system.posix_acl_access", ACL)
@@ -175,8 +201,9 @@ def inventory(site: Site, key: Path) -> dict[str, object]:
         with site.mounted(volume, *options) as root:
             kept[volume], kept[f"snapshot of {volume}"] = tree(root), tree(root / "project/.snapshots/first")
             kept[f"trash of {volume}"] = tree(root / ".trash")
-        for verb in ("quota", "trash"):
-            kept[f"{verb} list of {volume}"] = site.answer(verb, "list", site.url_of(volume))
+        kept[f"quotas of {volume}"] = site.answer("quota", "list", site.url_of(volume))
+        trash = site.answer("trash", "list", site.url_of(volume))
+        kept[f"removed from {volume}"] = [(entry["path"], entry["ino"]) for entry in trash]
     return kept
 
 
@@ -212,12 +239,13 @@ def test_a_cluster_with_a_mirror_and_backups_keeps_everything(home: Path, old: P
         before = inventory(east, key)
         assert before["test"]["project"][-1]["system.posix_acl_default"] == ACL
         assert "removed" in str(before["trash of test"])
+        assert all(str(limit) in str(before["quotas of test"]) for limit in (1 << 30, 5 << 20))
+        assert "laptop" in str(before["grants"])
         await_mirror(east, west)
 
-        for site in (east, west):
-            site.stop()
-            site.install(ROOT)
+        stop_when_idle(east, west)
         for site in (west, east):
+            site.install(ROOT)
             site.start_nodes()
         east.await_health()
         assert inventory(east, key) == before
@@ -270,7 +298,7 @@ def test_a_follower_that_was_behind_gets_an_image_and_old_nodes_are_refused(home
         site.await_health()
         site.nodes["n3"].stop()
         site.run("snapshot", "create", site.url, "missed")
-        site.stop()
+        stop_when_idle(site)
         site.install(ROOT, "n1", "n2")
         site.start_nodes()
         for name in ("n1", "n3"):
@@ -288,10 +316,7 @@ def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_i
         while True:  # repeat this if a checkpoint has happened to include the last change
             (root / "file").write_text("acknowledged")
             site.server.kill()
-            owner = load_identity(RealDisk(), str(site.data())).owner
-            if max(entry.index for entry in read_entries(RealDisk(), str(site.data() / "wal"), owner)) > state_index(
-                site.data()
-            ):
+            if last_change(site.data()) > state_index(site.data()):
                 break
             site.server.start()
         site.kill_mount("mnt")
