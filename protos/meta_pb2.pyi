@@ -323,7 +323,6 @@ class Attach(_message.Message):
     DELEGATION_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
-    LAGGING_TIMES_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol, which is 2."""
     volume: _builtins.str
@@ -374,8 +373,6 @@ class Attach(_message.Message):
     """The highest ServerFrame.position that the client has had, also in earlier sessions. If the state's history lacks it, a
     resumed session ends with "gone-back", and a new one gets Attached.gone_back.
     """
-    lagging_times: _builtins.bool
-    """With `acknowledges`: the client understands BusyDirectory. Other clients get an invalidation instead."""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes that a resumed session has open."""
@@ -418,11 +415,10 @@ class Attach(_message.Message):
         delegation: Global___Delegation | None = ...,
         pid_namespace: _builtins.int = ...,
         position: _builtins.bytes = ...,
-        lagging_times: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "lagging_times", b"lagging_times", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "position", b"position", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "position", b"position", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ from google.protobuf import message_factory
 
 from bench.programs import BenchError
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.protocol import wire
+from keelfs.protocol import releases, wire
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
@@ -102,7 +102,7 @@ class Session:
 class Admin:
     def __init__(self, address: str, tls: ClientTlsFiles) -> None:
         options = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
-        self._channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(*tls.read()), options)
+        self._channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(*tls.read()), [*options, releases.OPTION])
 
     def call(self, call: str, /, **fields: Any) -> list[Any]:
         """Make an admin call, and return the list of its replies. Raises BenchError if the call is refused."""

@@ -809,7 +809,8 @@ class AdminClient(FileCalls, AccessCalls):
         """Raise ClientError if a node runs 0.4.0. Each node is asked once. Raises grpc.RpcError."""
         try:
             if node not in self._probed_nodes:
-                self._channel(node).unary_unary(releases.PROBE)(b"", **self._options(timeout_s))
+                method: Any = self._channel(node).unary_unary(releases.PROBE)
+                method(b"", **self._options(timeout_s))
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
                 raise

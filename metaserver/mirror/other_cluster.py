@@ -98,8 +98,9 @@ async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.ai
 
 async def probe(channel: grpc.aio.Channel, timeout_s: float) -> None:
     """Raise AioRpcError if the node runs 0.4.0, or does not answer."""
+    method: Any = channel.unary_unary(releases.PROBE)
     try:
-        await channel.unary_unary(releases.PROBE)(b"", timeout=timeout_s)
+        await method(b"", timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
         if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
             raise

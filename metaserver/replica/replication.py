@@ -42,7 +42,6 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
     if directory.is_dir():
         require_base_if_used(RealDisk(), str(directory))
     wal = WalOptions(segment_bytes=config.log_segment_bytes, room=Ballast(directory, config.reserve_bytes))
-    upgrade.drop_old_entries(directory, state.index_durable, RaftLogOptions(wal))
     if not is_cluster_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:
             raise ServerError(
@@ -51,6 +50,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
                 ServerExitCode.CONFIG,
             )
         raft_log = RaftLogOptions(wal, tail_bytes=_SINGLE_TAIL_BYTES, retain_bytes=0)  # no follower asks for old entries
+        upgrade.drop_old_entries(directory, state.index_durable, raft_log)
         return ClusterReplicator(directory, state, ClusterOptions(raft_log=raft_log))
     if config.peer_listen is None or not config.name:
         raise ServerError(
@@ -65,6 +65,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
         state_format=formats.NEWEST,
         addresses=own_addresses(config),
     )
+    upgrade.drop_old_entries(directory, state.index_durable, options.raft_log)
     return ClusterReplicator(directory, state, options)
 
 

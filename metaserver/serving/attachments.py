@@ -149,7 +149,7 @@ class Attachments:
         wants_cache = attach.acknowledges and not attach.relayed
         stream.is_uncached = wants_cache and throttle.uncached_until_s > resources.clock()
         stream.acknowledges = wants_cache and not stream.is_uncached
-        stream.lagging_times = wants_cache and attach.lagging_times
+        stream.lagging_times = wants_cache
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
         # Cached opens are unsafe in two cases. At a mirror, changes do not wait for the mounts. Under a grant with a list of

@@ -115,7 +115,7 @@ class Stream(Outbox):
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.rests = False  # the client is idle: it has stopped renewing its lease, but still acknowledges
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
-        self.lagging_times = False  # the client understands BusyDirectory
+        self.lagging_times = False  # the client gets BusyDirectory
         self.cached_opens = False  # the client may open a file before it sends Open
         # The client may still have cached pages of its open files from an earlier stream, until it sends its first frame on
         # this one.

@@ -369,7 +369,6 @@ class Session:
             position=self.position,
             protocol=PROTOCOL,
             acknowledges=True,
-            lagging_times=True,
             wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,
         )

@@ -339,6 +339,25 @@ def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_i
         site.server.start()
 
 
+def test_all_raft_groups_are_upgraded_and_a_forgotten_mount_is_told_why_it_waits(home: Path, old: Path) -> None:
+    with Site(home, groups=2) as site:
+        site.create(old)
+        site.run("cluster", "group", "add", site.address)
+        site.run("format", site.url_of("second"), "--store", site.store, "--group", 2)
+        with site.mounted("second") as root:
+            (root / "file").write_text("kept")
+        site.attach("forgotten")
+        site.stop()
+        site.install(ROOT)
+        site.server.start()
+        wait_for(lambda: "install the server's release" in site.log("forgotten"), "the advice")
+        site.kill_mount("forgotten")
+        site.await_health()
+        with site.mounted("second") as root:
+            assert (root / "file").read_text() == "kept"
+        site.run("backup", "verify", site.address)
+
+
 def test_mounts_and_commands_are_refused_in_both_directions(home: Path, old: Path) -> None:
     with Site(home) as site:
         site.create(old)

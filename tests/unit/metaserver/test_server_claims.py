@@ -66,17 +66,17 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
     async with scene(tmp_path) as old:
         returned, _ = await old.holder.mkdir(b"returned")
         journaled, _ = await old.holder.mkdir(b"journaled", old.leased, at_ns=1)
-        below_movable, _ = await old.holder.mkdir(b"below", journaled, at_ns=1)
-        below_fixed, _ = await old.holder.mkdir(b"below", old.leased, at_ns=1)
+        below_journaled, _ = await old.holder.mkdir(b"below", journaled, at_ns=1)
+        below_leased, _ = await old.holder.mkdir(b"below", old.leased, at_ns=1)
         assert not (await old.holder.read(acquire_lease=pb.AcquireLease(ino=old.other))).errno
-        await old.holder.send(pb.ClientFrame(returned=[returned, below_movable, below_fixed]))
+        await old.holder.send(pb.ClientFrame(returned=[returned, below_journaled, below_leased]))
         await until(lambda: not claims.exists(old.harness.server.store, old.holder.attached.session, returned))
     async with serving(tmp_path, volume=False) as harness:
         rival = await mount(harness)
-        for directory in (old.leased, journaled, below_movable, old.other):
+        for directory in (old.leased, journaled, old.other):
             assert (await rival.create(b"lock", directory)).errno == errno.EINPROGRESS
             assert (await rival.read(acquire_lease=pb.AcquireLease(ino=directory, entries_max=9))).errno == errno.EAGAIN
-        for directory in (rival.root, returned, below_fixed):
+        for directory in (rival.root, returned, below_journaled, below_leased):
             assert not (await rival.create(b"lock", directory)).errno
 
 

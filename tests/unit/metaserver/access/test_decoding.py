@@ -226,7 +226,7 @@ UNCOUNTED = {
     "metaserver/changelog/log.py": 1,
     "metaserver/changelog/segments.py": 1,
     "metaserver/mirror/chained_feed.py": 1,
-    "metaserver/replica/log_format.py": 2,
+    "metaserver/replica/log_format.py": 3,
     # what the process itself or its child has encoded
     "metaserver/serving/held_answers.py": 1,
     "metaserver/admin/dumps.py": 1,

@@ -84,7 +84,7 @@ class LoggedState:
 
     def _apply(self, items: list[raft_pb2.Item]) -> Sequence[ops.Result]:
         self.index += 1
-        payload = raft_pb2.LogEntry(now_ns=self.index, items=items).SerializeToString()
+        payload = raft_pb2.LogEntry(now_ns=self.index, items=items, is_replayable=True).SerializeToString()
         return self.state.apply(self.index, 1, payload, None)
 
     def path(self, directory: int) -> bytes:

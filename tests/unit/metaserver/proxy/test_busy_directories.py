@@ -21,7 +21,6 @@ from bench.job.workload import Job, Outcome, Rank
 from bench.sessions.shared_time import SharedTime
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.cache import attr_cache
-from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_UID, AttrChanges
 from keelfs.client.session.session import Session
@@ -252,25 +251,6 @@ async def test_the_mtime_shows_the_first_change_after_a_mount_has_attached(share
         await shared.add(shared.writer)
         await shared.assert_exact()
         await shared.reader.close()
-
-
-@pytest.fixture
-def earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the mounts attach like those that do not know BusyDirectory, and ignore it."""
-    attach = Session.attach
-
-    def earlier_attach(*arguments: object, **options: object) -> pb.Attach:
-        (message := attach(*arguments, **options)).ClearField("lagging_times")
-        return message
-
-    monkeypatch.setattr(Session, "attach", earlier_attach)
-    monkeypatch.setattr(MetadataCache, "_note_busy", lambda *_: None)
-
-
-async def test_a_mount_of_an_earlier_release_shows_exact_times(earlier_release: None, shared: Shared) -> None:
-    for fs in shared.mounts * 4:
-        await shared.add(fs)
-        await shared.assert_exact()
 
 
 async def test_a_directory_that_one_mount_changes_is_exact(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import create
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MARKER, MEMBERSHIP, NOOP, LogEntry
+from keelfs.raft.log.recovery import read_entries
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.wal import Wal
 from keelfs.raft.membership import Membership
@@ -92,6 +93,18 @@ def test_synced_entries_survive_reopening_with_their_kinds(tmp_path: Path) -> No
     assert (raft_log.term, raft_log.voted_for, raft_log.last_term) == (3, "n2", 3)
     assert raft_log.membership == membership("n1", index=3)
     raft_log.close()
+
+
+@pytest.mark.parametrize("index", [27, 30])
+def test_dropping_entries_keeps_the_later_ones_and_the_members(index: int) -> None:
+    raft_log = trimmed(disk := FaultyDisk())
+    entries, members = contents(raft_log), raft_log.membership
+    assert list(read_entries(disk, f"{DIRECTORY}/wal", IDENTITY.owner)) == entries
+    raft_log.drop_up_to(index)
+    raft_log.close()
+    raft_log = opened(disk, state_index=index)
+    assert (raft_log.base_index, raft_log.last_index, raft_log.membership) == (index, 30, members)
+    assert contents(raft_log) == [entry for entry in entries if entry.index > index]
 
 
 def test_recent_entries_are_read_from_memory_and_older_ones_from_disk() -> None:
