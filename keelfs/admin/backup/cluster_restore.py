@@ -136,11 +136,7 @@ class _VolumeData:
 def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
     """Restore a cluster, or one Raft group, from an archive. Raises ClientError and ObjectStoreError."""
     archive, report = source.archive, RestoredCluster()
-    bases = [base for base in archive.bases(options.group or FIRST) if not 0 < options.until_ns < base.created_ns]
-    if bases:  # the replay would refuse it too, but only after the first changes
-        refuse_if_old(archive, bases[-1])
-    if not options.force:
-        _require_abandoned(source, options)
+    _require_restorable(source, options)
     _prepare(options)
     with contextlib.ExitStack() as stack:
         replays: dict[int, ArchiveReplay] = {}
@@ -398,6 +394,15 @@ def _changes(source: OpenedArchive, replay: ArchiveReplay, data: Sequence[_Volum
             updates["store_lost"] = ""
         changes += [ops.SetVolume(volume_data.volume.id, json.dumps(updates))] if updates else []
     return changes
+
+
+def _require_restorable(source: OpenedArchive, options: ClusterRestoreOptions) -> None:
+    """Make the checks that must come before any change. Raises ClientError."""
+    bases = [base for base in source.archive.bases(options.group or FIRST) if not 0 < options.until_ns < base.created_ns]
+    if bases:
+        refuse_if_old(source.archive, bases[-1])
+    if not options.force:
+        _require_abandoned(source, options)
 
 
 def _register_groups(options: ClusterRestoreOptions, first: ArchiveReplay, further: FurtherGroups) -> list[ops.Op]:
