@@ -28,7 +28,7 @@ from keelfs.raft.offline.founding import STATE_NAME
 
 def require_clean_stop(directory: Path) -> None:
     """Check a Raft group's directory without changing it. Raises LogCorrupt, PartialMirror, StoreError, OSError."""
-    if not _has_old_log(directory):
+    if not has_old_log(directory):
         return
     disk = RealDisk()
     with contextlib.ExitStack() as stack:
@@ -52,12 +52,13 @@ def require_clean_stop(directory: Path) -> None:
 
 def drop_old_entries(directory: Path, state_index: int, options: RaftLogOptions) -> None:
     """Drop the log's entries if they are of 0.4.0. Call `require_clean_stop` first. Raises like RaftLog.open."""
-    if _has_old_log(directory) and (identity := load_identity(RealDisk(), os.fspath(directory))) is not None:
+    if has_old_log(directory) and (identity := load_identity(RealDisk(), os.fspath(directory))) is not None:
         with contextlib.closing(RaftLog.open(directory, options, identity=identity, state_index=state_index)) as raft_log:
             raft_log.drop_up_to(state_index)
 
 
-def _has_old_log(directory: Path) -> bool:
+def has_old_log(directory: Path) -> bool:
+    """Whether a log begins with entries of 0.4.0."""
     with contextlib.suppress(LogCorrupt, OSError), contextlib.closing(_entries(directory)) as entries:
         return next((log_format.is_old(entry.payload) for entry in entries if entry.kind == DATA), False)
     return False  # opening the log reports the error

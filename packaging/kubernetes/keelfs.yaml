@@ -1156,7 +1156,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-b4b9c164
+  name: keelfs-setup-e99d53f2
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs

@@ -39,7 +39,7 @@ EXEMPT = {
         *(f"metaserver/{folder}/" for folder in ("port", "serving", "session")),
         *("keelfs/objects/cloud/gcs.py", "keelfs/objects/garbage.py", "protos/attr_layout.py:STAMPED:", "protos/framing.py"),
         *("metaserver/copy_guard.py:_STATX", "metaserver/data/cache_groups.py", "metaserver/mirror/source_holds.py"),
-        *("metaserver/replica/state_reader.py", "metaserver/store/spool.py"),
+        *("metaserver/replica/state_reader.py", "metaserver/store/spool.py", "metaserver/admin/forwarding.py"),
     ),
     "readers store these, and tests/unit/test_changes.py has an example": ("keelfs/protocol/cursors.py",),
     "Linux defines this": ("protos/attr_layout.py:ACL_IDS:",),

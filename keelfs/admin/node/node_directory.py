@@ -134,7 +134,8 @@ def adopt_old_log(directory: Path) -> None:
     with translating_errors(directory):
         for group_data in group_directory.select_directories(directory, None).values():
             upgrade.require_clean_stop(group_data)
-        upgrade.drop_old_entries(directory, state_index(directory), RaftLogOptions())
+        if upgrade.has_old_log(directory):
+            upgrade.drop_old_entries(directory, state_index(directory), RaftLogOptions())
 
 
 def check_settings(directory: Path, settings: NodeSettings) -> None:

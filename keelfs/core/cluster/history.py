@@ -23,7 +23,6 @@ import struct
 from typing import Final, NamedTuple
 
 from keelfs.core import keys
-from keelfs.core.cluster import formats
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -114,8 +113,6 @@ def advance(txn: WriteTxn, epoch: int, volume: int) -> None:
     if txn.get(keys.FENCE) is not None:
         return
     of_group = position(txn)
-    if not of_group.count:
-        formats.adopt(txn)
     of_volume = position(txn, volume)
     following = Position(max(of_group.count, of_volume.count) + 1, epoch)
     _step(txn, _GROUP, of_group, following)

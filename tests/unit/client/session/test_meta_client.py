@@ -68,7 +68,7 @@ def url_of(service: FakeMeta) -> VolumeUrl:
 
 async def test_connect_attaches_and_learns_the_volume(service: FakeMeta, client: MetaClient) -> None:
     attach = service.live.attach
-    assert (attach.volume, attach.subdir, attach.client, attach.protocol) == ("data", b"sub dir", "test", 1)
+    assert (attach.volume, attach.subdir, attach.client, attach.protocol) == ("data", b"sub dir", "test", 2)
     assert (client.session_id, client.root, client.attachment.volume_id, client.attachment.ttl_s, client.connected) == (
         1,
         ROOT,
