@@ -75,7 +75,7 @@ class NoteRehearsal(Op):
     unchecked_backups: int
 
 
-@operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=10,
+@operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume="none", sent=None)  # fmt: skip
 class NoteLag(Op):
     """Tell the next leader that the backups of `cluster` lack the changes since the time of day `since_ns`, or none if it is 0.
@@ -90,7 +90,7 @@ class NoteLag(Op):
 
 
 @operation("release_deletions", "cluster.backups.release_deletions", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True,
-    since=10, volume="none", sent=None)  # fmt: skip
+    since=0, volume="none", sent=None)  # fmt: skip
 class ReleaseDeletions(Op):
     """Let the slices that a volume has queued so far be deleted, although the latest backup may still need them."""
 
@@ -187,7 +187,6 @@ class NoteMirror(Op):
     # The fields of positions.Holdings:
     site: str = ""
     announced: bool = False
-    in_part: bool = False
     own_store: bool = False
     covers: tuple[str, ...] = ()
     incomplete: tuple[int, ...] = ()

@@ -7,6 +7,7 @@ gap or damage is an error, unless the caller has asked for a time before it. res
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -27,6 +28,7 @@ from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protocol.releases import GUIDE
 from keelfs.protos import changelog_pb2
 from keelfs.raft.offline.founding import STATE_NAME
 
@@ -66,6 +68,22 @@ class FurtherGroups(NamedTuple):
             for group, names in self.missing.items()
             if names
         ]
+
+
+def is_old(archive: Archive, base: Base) -> bool:
+    """Whether 0.4.0 has written a base. Only that release can apply the log that follows it."""
+    with contextlib.suppress(ArchiveDamaged):  # a replay reports it
+        return not archive.describe_base(base).is_replayable
+    return False
+
+
+def refuse_if_old(archive: Archive, base: Base) -> None:
+    """Raise ClientError if 0.4.0 has written a base."""
+    if is_old(archive, base):
+        raise ClientError(
+            "KeelFS 0.4.0 has made this backup, and only 0.4.0 can restore it. Restore it with 0.4.0, and upgrade the result; "
+            f"or choose a backup that was made after the upgrade ({GUIDE})"
+        )
 
 
 def _is_younger(archive: Archive, base: Base, other: Base) -> bool:
@@ -130,6 +148,7 @@ class ArchiveReplay:
             say(f"warning: {reason}; using an older base, and more of the log")
 
     def _install(self, base: Base) -> None:
+        refuse_if_old(self._archive, base)
         description = self._archive.describe_base(base)
         if description.state_bytes > (free := shutil.disk_usage(self._directory).free):
             raise ClientError(
