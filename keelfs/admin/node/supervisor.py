@@ -173,7 +173,7 @@ class Supervisor:
         if failures and len(self._nodes) < len(self.plan.nodes) // 2 + 1:
             raise next(iter(failures.values()))
         for name, error in failures.items():
-            self._notify(f"{name} does not start: {error}")
+            self._remark(f"warning: {name} does not start: {error}")
 
     def _try_node(self, node: LocalNode) -> ClientError | None:
         plan = self.plan

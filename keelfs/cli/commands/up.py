@@ -75,7 +75,7 @@ def up(
 def _announce(plan: local_plan.LocalPlan, mountpoint: Path | None, dashboard: bool, how_to_stop: str) -> None:
     first = plan.nodes[0]
     if not plan.single:
-        say(f"the cluster is running: {', '.join(node.name for node in plan.nodes)}")
+        say(f"the cluster is running: {', '.join(local_plan.running(plan))}")
     if dashboard:
         say(f"the dashboard is at https://{first.admin}; get a token for it with: {command('token', 'login', first.listen)}")
     mounted = f"mounted on {mountpoint}; " if mountpoint is not None else ""

@@ -132,3 +132,13 @@ def test_a_second_up_completes_an_interrupted_setup(one: LocalCluster) -> None:
     one.up(3)
     one.await_health(0)
     one.ok("down", one.directory)
+
+
+@pytest.mark.full
+def test_keelfs_up_in_the_background_says_that_a_node_does_not_start(one: LocalCluster) -> None:
+    one.up(3)
+    one.ok("down", one.directory)
+    (one.data("n3") / "hard_state").unlink()
+    said = one.run("up", "-d", one.directory).stderr
+    assert "warning: n3 does not start" in said
+    assert "the cluster is running: n1, n2\n" in said
