@@ -78,8 +78,8 @@ _SERVICES: Final[dict[str, Any]] = {
 _RETRYABLE_REASONS: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls", "moving")
 
 _BROKEN_CONNECTION_TEXT: Final = "broke, and the command may have taken effect"
-#: gRPC's text when it closed a connection after a long silence.
-_SILENT_PEER_TEXT: Final = "FD Shutdown"
+#: gRPC's texts when it closed a connection after a long silence, without and with its event engine.
+_SILENT_PEER_TEXTS: Final = ("FD Shutdown", "Endpoint closing")
 # Matches a gRPC method name in an error message. The name is removed, because it means nothing to users.
 _CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")
 _EXIT_CODES: Final = {
@@ -916,7 +916,7 @@ class AdminClient(FileCalls, AccessCalls):
         if tls is None:
             message = f"{node} does not answer like the admin port of a KeelFS server. {port_advice(node)}. {TLS_ADVICE}"
             return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
-        if _SILENT_PEER_TEXT in details:
+        if any(text in details for text in _SILENT_PEER_TEXTS):
             message = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
             return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
         return admin_port_failure(tls.files, node, details)

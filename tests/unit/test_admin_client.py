@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -364,6 +367,14 @@ def test_a_server_that_hangs_is_not_blamed_on_certificates(certificates: Path, m
             admin.status()
     assert "does not answer" in str(refused.value)
     assert refused.value.exit_code == 11
+
+
+@pytest.mark.full
+def test_failures_of_tls_are_also_explained_with_the_event_engine() -> None:
+    """Programs that use the Python API keep gRPC's event engine, whose errors have other texts."""
+    words = [sys.executable, "-m", "pytest", "-q", __file__, "-k", "not_blamed_on_certificates or each_misconfiguration"]
+    process = subprocess.run(words, env=os.environ | {"GRPC_EXPERIMENTS": ""}, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout
 
 
 def test_tls_works_and_each_misconfiguration_is_explained(certificates: Path) -> None:
