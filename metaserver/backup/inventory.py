@@ -62,6 +62,13 @@ def by_base(bases: Collection[Base], backups: Iterable[Earlier]) -> dict[Base | 
     return groups
 
 
+def is_old(archive: Archive, base: Base) -> bool:
+    """Whether 0.4.0 has written a base. Only that release can apply the log that follows it."""
+    with suppress(ArchiveDamaged):  # a replay reports it
+        return not archive.describe_base(base).is_replayable
+    return False
+
+
 def unusable(archive: Archive, backups: Iterable[Earlier]) -> dict[Earlier, str]:
     """Return the earlier backups whose base or log is incomplete, each with the reason.
 

@@ -18,8 +18,8 @@ from functools import partial
 from typing import Final
 
 from keelfs.core import reads
-from keelfs.core.cluster import succession
-from keelfs.core.entry import Item
+from keelfs.core.cluster import formats, succession
+from keelfs.core.entry import Item, RaiseFormat
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.schedules import Overdue
 from keelfs.metaserver.backup.archiver import Archiver
@@ -173,6 +173,9 @@ class LeaderState(ElectedState, WriteConditions):
     def begin(self) -> None:
         """Load the tables from the state and start the tasks."""
         store, tasks = self._resources.store, self._tasks
+        if formats.is_withdrawn(store):
+            # 0.4.0 stops at this entry. After a crash before the next checkpoint, it would apply the later ones by its rules.
+            self.writes.submit(Item(0, 0, 0, RaiseFormat(formats.OLDEST)), None, lambda _: None)
         self.background.orphans.load(reads.orphans(store))
         sessions = list(reads.sessions(store))
         self.sessions.load(sessions, self._resources.time.steady_ns())

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.backup import later_changes
-from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, is_old
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
 from keelfs.admin.backup.source import OpenedArchive, describe_entries, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
@@ -279,7 +279,7 @@ def _replay_earlier(
     """
     listed, intact_up_to = archive.volumes()[1], {}
     dependents = inventory.by_base(archive.bases(report.group), listed)
-    bases = [base for base in dependents if base is not None and base != replayed and not is_old(archive, base)]
+    bases = [base for base in dependents if base is not None and base != replayed and not inventory.is_old(archive, base)]
     CHANCE.shuffle(bases)  # so that rehearsals do not always skip the same ones
     deadline_s = time.monotonic() + limit_s
     for position, base in enumerate(bases):
@@ -310,6 +310,7 @@ def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: Rehea
     broken = set(inventory.unusable(archive, earlier))
     for base, dependents in inventory.by_base(archive.bases(report.group), earlier).items():
         broken.update(backup for backup in dependents if base in intact_up_to and intact_up_to[base] < backup.at)
-    report.earlier_backups = len(earlier)
+        if base is None or not inventory.is_old(archive, base):
+            report.earlier_backups += len(dependents)
     if broken and (broken := broken.intersection(archive.volumes()[1])):  # ignore backups that have expired meanwhile
         report.errors.append(inventory.unusable_text(broken))

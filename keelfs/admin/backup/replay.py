@@ -7,7 +7,6 @@ gap or damage is an error, unless the caller has asked for a time before it. res
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -22,7 +21,7 @@ from keelfs.base.wording import size_text, time_text
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, ArchiveSegment, Base
-from keelfs.metaserver.backup.inventory import read_listing, read_plan
+from keelfs.metaserver.backup.inventory import is_old, read_listing, read_plan
 from keelfs.metaserver.backup.restore_plan import TICK_NS, ArchiveListing, RecoveryTarget, choose_base, is_overtaken
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.replica import log_format
@@ -68,13 +67,6 @@ class FurtherGroups(NamedTuple):
             for group, names in self.missing.items()
             if names
         ]
-
-
-def is_old(archive: Archive, base: Base) -> bool:
-    """Whether 0.4.0 has written a base. Only that release can apply the log that follows it."""
-    with contextlib.suppress(ArchiveDamaged):  # a replay reports it
-        return not archive.describe_base(base).is_replayable
-    return False
 
 
 def refuse_if_old(archive: Archive, base: Base) -> None:

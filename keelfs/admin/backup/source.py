@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from keelfs.admin.stores import backup_setup
 from keelfs.base.console import command, say
@@ -25,10 +25,12 @@ from keelfs.objects.key_source import KeyUnusable
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protocol.releases import GUIDE
 from keelfs.protos import admin_pb2
 
 #: The name of the backup that follows the cluster continuously.
 LATEST = "latest"
+_OLD: Final = f"KeelFS 0.4.0 has made it, and only 0.4.0 can restore it ({GUIDE})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,14 +243,18 @@ def _damaged_backup(archive: Archive, entry: Latest | Earlier) -> Backup:
 
 
 def why_unusable(archive: Archive, listed: Sequence[Backup]) -> list[str]:
-    """Return one message for each of these backups whose base or log is incomplete."""
+    """Return one message for each of these backups whose base or log is incomplete, or was written by 0.4.0."""
     earlier = [backup.entry for backup in listed if isinstance(backup.entry, Earlier)]
     backup_errors, group_errors = inventory.unusable(archive, earlier), {}
+    for base, dependents in inventory.by_base(archive.bases(), earlier).items():
+        if base is not None and inventory.is_old(archive, base):
+            backup_errors |= dict.fromkeys(dependents, _OLD)
     for group in {backup.entry.group for backup in listed if isinstance(backup.entry, Latest)}:
         target = RecoveryTarget(group)
         try:
             listing = inventory.read_listing(archive, target, earlier)
-            group_errors[group] = inventory.dry_run(archive, listing, target)[0].missing
+            plan, _ = inventory.dry_run(archive, listing, target)
+            group_errors[group] = _OLD if inventory.is_old(archive, plan.base) else plan.missing
         except ArchiveDamaged as damage:
             group_errors[group] = str(damage)
     messages = []

@@ -100,7 +100,7 @@ def _unmount_unrecorded(mountpoint: Path, device: str) -> None:
     if not is_safe:
         say(
             f"{mountpoint} is unmounted, but its data may not be stored: it could not be synced, and its process belongs to "
-            "another user or container. Keep the machine running until that process has exited, and see its log"
+            "another user, container or release. Keep the machine running until that process has exited, and see its log"
         )
 
 

@@ -55,7 +55,12 @@ def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
     return Result()
 
 
+def is_withdrawn(txn: ReadTxn) -> bool:
+    """Whether 0.4.0 would still accept this state."""
+    return txn.get(keys.FORMAT) == _WITHDRAWN_VALUE
+
+
 def adopt(txn: WriteTxn) -> None:
     """Raise the format of a state of 0.4.0, so that 0.4.0 refuses it. The first entry that has a position does this."""
-    if txn.get(keys.FORMAT) == _WITHDRAWN_VALUE:
+    if is_withdrawn(txn):
         txn.put(keys.FORMAT, codec.encode_counter(OLDEST))

@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import random
+import shutil
 import stat
 import struct
 import subprocess
@@ -339,6 +340,25 @@ def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_i
         site.server.start()
 
 
+def test_the_old_release_refuses_a_node_that_was_killed_before_its_first_checkpoint(home: Path, old: Path) -> None:
+    with Site(home) as site:
+        site.create(old)
+        site.stop()
+        shutil.copy(site.data() / "state/data.mdb", home)
+        site.install(ROOT)
+        site.server.start()
+        site.run("snapshot", "create", site.url, "new")
+        site.server.kill()
+        (site.data() / "state/data.mdb").write_bytes((home / "data.mdb").read_bytes())  # as if no checkpoint had happened
+        site.install(old)
+        with contextlib.suppress(ProgramError):
+            site.server.start()
+        wait_for(lambda: "the state has format 10" in site.log("n1") and not site.server.runs, "the refusal")
+        site.install(ROOT)
+        site.server.start()
+        assert "new" in site.run("snapshot", "list", site.url).stdout
+
+
 def test_all_raft_groups_are_upgraded_and_a_forgotten_mount_is_told_why_it_waits(home: Path, old: Path) -> None:
     with Site(home, groups=2) as site:
         site.create(old)
@@ -471,3 +491,21 @@ def test_new_backups_replace_the_old_ones_of_an_unchanged_volume(home: Path, old
         site.server.start()
         with site.mounted() as root:
             assert (root / "file").read_bytes() == b"x" * 100_000
+
+
+def test_old_backups_are_not_shown_as_usable(home: Path, old: Path) -> None:
+    def unusable(source: object) -> list[str]:
+        lines = site.run("backup", "list", source).stderr.splitlines()
+        return [line.split()[2] for line in lines if "only 0.4.0 can restore it" in line]
+
+    with Site(home) as site:
+        site.create(old)
+        [old_backup] = site.answer("backup", "run", site.url)
+        site.stop()
+        site.install(ROOT)
+        assert unusable(site.store) == [old_backup["name"], "latest"]
+        site.server.start()
+        site.run("backup", "run", site.url)
+        assert unusable(site.url) == [old_backup["name"]]
+        [rehearsal] = site.answer("backup", "verify", site.address)
+        assert rehearsal["earlier_backups"] == 1
