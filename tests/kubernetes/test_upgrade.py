@@ -1,4 +1,4 @@
-"""`helm upgrade` between two consecutive releases (tests/kit/real/releases.py), while a pod has a file open."""
+"""`helm upgrade` between two consecutive releases (tests/kit/real/releases.py), and from the withdrawn 0.4.0."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.real.debian import run
-from tests.kit.real.releases import CHART, ROOT, releases
+from tests.kit.real.releases import CHART, ROOT, WITHDRAWN, releases, unpack
 from tests.kubernetes.claims import from_snapshot, is_ready_to_use, path_of, quotas, snapshot, volume_of
 from tests.kubernetes.harness import containers, snapshots
 from tests.kubernetes.harness.cluster import Kubernetes
@@ -55,13 +55,22 @@ def load_image(cluster: Kubernetes, other: Path) -> None:
     cluster.load_images()
 
 
+def prepare(cluster: Kubernetes, other: Path) -> None:
+    """Give a new cluster all that the charts of both releases need."""
+    load_image(cluster, other)
+    snapshots.install(cluster)
+    system = cluster.new_namespace("keelfs")
+    system.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
+
+
 def image_of(source: Path) -> str:
     return containers.KEELFS if source == ROOT else _OTHER
 
 
-def helm(cluster: Kubernetes, verb: str, source: Path) -> None:
+def helm(cluster: Kubernetes, verb: str, source: Path, replicas: int = 1) -> None:
     """Run Helm as the guide does. Unlike `Release.install`, this does not pass --force-conflicts."""
-    values = {"store": {"url": STORE, "secret": "bucket"}, "meta": {"replicas": 1}, "snapshotClass": {"enabled": True}}
+    values = {"store": {"url": STORE, "secret": "bucket"}, "snapshotClass": {"enabled": True}}
+    values["meta"] = {"replicas": replicas, "antiAffinity": "preferred"}
     values["image"] = {"tag": image_of(source).rpartition(":")[2]}
     words = ("keelfs", source / CHART, "-n", "keelfs", "-f", "-", "--wait", "--wait-for-jobs")
     cluster.site.run("helm", verb, *words, stdin=json.dumps(values), limit_s=2 * LIMIT_S)
@@ -72,10 +81,7 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
     old, new = releases(tmp_path / "other")
     release = Release(own_kubernetes)
     work = own_kubernetes.new_namespace()
-    load_image(own_kubernetes, tmp_path / "other")
-    snapshots.install(own_kubernetes)
-    system = own_kubernetes.new_namespace("keelfs")
-    system.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
+    prepare(own_kubernetes, tmp_path / "other")
     helm(own_kubernetes, "install", old)
     work.claim("kept")
     work.claim("deleted")
@@ -115,3 +121,32 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
     assert work.get("volumesnapshotcontent", content)
     work.delete("volumesnapshot", "before")
     assert not work.get("volumesnapshotcontent", content)
+
+
+@pytest.mark.full
+def test_the_steps_from_the_withdrawn_release_keep_the_files_of_a_claim(own_kubernetes: Kubernetes, tmp_path: Path) -> None:
+    unpack(WITHDRAWN, tmp_path)
+    release = Release(own_kubernetes)
+    work = own_kubernetes.new_namespace()
+    prepare(own_kubernetes, tmp_path)
+    helm(own_kubernetes, "install", tmp_path, replicas=3)
+    assert "0.4.0" in release.keelfs("--version").stdout
+    work.claim("kept")
+    work.pod("writer", "kept", node="node1")
+    work.wait_ready("writer")
+    digests = work.sh("writer", "cd /data; head -c 9M /dev/urandom >large; seq 200 | split -l1; md5sum *")
+
+    work.delete("pod", "writer")
+    eventually(lambda: "keelfs-mount-" not in release.namespace.kubectl("get", "pods").stdout, "the end of the mount pod")
+    release.keelfs("backup", "run", "localhost")
+    eventually(lambda: not release.keelfs("status", "--check", check=False).returncode, "health")
+    release.namespace.kubectl("delete", "statefulset", "keelfs-meta", "--cascade=foreground")
+    helm(own_kubernetes, "upgrade", ROOT, replicas=3)
+
+    work.claim("new")
+    for name in ("kept", "new"):
+        work.pod(name, name, node="node1")
+        work.wait_ready(name)
+    assert work.sh("kept", "cd /data; md5sum *") == digests
+    work.sh("new", "echo new >/data/note; sync /data/note")
+    eventually(lambda: not release.keelfs("status", "--check", check=False).returncode, "health")
