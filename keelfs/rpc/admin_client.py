@@ -477,6 +477,18 @@ class AdminClient(FileCalls, AccessCalls):
         """
         return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
+    def backup_status(self, volume: str = "") -> admin_pb2.BackupStatus:
+        """Return the status of the backups of this Raft group, or of the one that has `volume`. Only its leader knows that."""
+        client = self.of_volume(volume) if volume else self
+        if not volume:
+            client.own_list()  # finds the leader, as `of_volume` does
+        reply = AdminClient._call_leader(client, "Status", admin_pb2.StatusRequest(brief=True), None, reads=True)
+        if not reply.HasField("backup"):
+            raise ClientError(
+                "the node that answered keeps no backups; after an election, try again", exit_code=ExitCode.UNAVAILABLE
+            )
+        return reply.backup  # type: ignore[no-any-return]
+
     def checkpoint(self) -> int:
         """Write a checkpoint of one node's state, and return its log index."""
         return int(self._call_node("Checkpoint", admin_pb2.CheckpointRequest()).index)

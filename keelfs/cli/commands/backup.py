@@ -198,7 +198,7 @@ def _warn_of_failed_rehearsals(client: AdminClient) -> None:
     """Repeat what the last rehearsals have found, because only a replay shows that a backup's metadata is damaged."""
     with contextlib.suppress(ClientError):  # the list must also work if a Raft group does not answer
         for group_client in client.each_group().values():
-            if error := group_client.status(brief=True).backup.rehearsal_error:
+            if error := group_client.backup_status().rehearsal_error:
                 say(f"warning: some of these backups may be unusable, because the last rehearsal has failed: {error}")
 
 

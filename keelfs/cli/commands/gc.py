@@ -141,11 +141,12 @@ def _report(facts: dict[str, Any], unfreed: list[str], *, delete: bool, as_json:
 
 def _why_suspect(client: AdminClient, volume: str) -> list[str]:
     """Return a message if the metadata may have lost references, so that objects which backups need would look leaked."""
-    if not (error := client.of_volume(volume).status(brief=True).backup.rehearsal_error):
+    if not (error := client.backup_status(volume).rehearsal_error):
         return []
     return [
-        f"the leaked objects stay, because the metadata may be damaged, and backups may need them. The last rehearsal of a "
-        f"restore has failed: {error}. Fix that, and run `keelfs backup verify`"
+        "the leaked objects stay, because the metadata may be damaged, and backups may need them. The last rehearsal of a "
+        f"restore has failed: {error}. Fix that, and run `keelfs backup verify`, which needs some room in the store of the "
+        "backups. To give the backups up instead, run `keelfs backup setup SERVER --off`"
     ]
 
 

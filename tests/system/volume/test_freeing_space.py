@@ -90,6 +90,38 @@ def test_a_plain_gc_keeps_the_data_of_the_latest_backup_in_a_full_store_and_name
         cluster.keelfs("backup", "verify", cluster.url)
 
 
+def test_a_failed_rehearsal_keeps_leaked_objects_whichever_node_gc_asks(home: Path) -> None:
+    """Regression: `gc` and `backup list` asked the first node that answered, and a follower reports no rehearsal."""
+    with Cluster(home, 3) as cluster:
+        top = cluster.start_mounted()
+        write_and_sync(top / "old", os.urandom(MIB))
+        [leaked] = cluster.objects(f"*_{MIB}")
+        (top / "old").unlink()
+        cluster.unmount("mnt")
+        cluster.mount("mnt")  # a new session does not own the object's number
+        with cluster.admin() as client:
+            wait_for(lambda: not any(piece.used or piece.pending_deletions for piece in client.slices_in_use()), "the deletion")
+            client.note_rehearsal(client.backup_settings().archive, "planted damage", "")
+        leaked.parent.mkdir(parents=True, exist_ok=True)
+        leaked.write_bytes(bytes(MIB))
+        for name in cluster.nodes:
+            at = cluster.url, "--admin", cluster.place(name).admin
+            assert "planted damage" in cluster.keelfs("gc", *at, "--delete", "--older-than", "0s", check=False).stderr
+            assert ("planted damage" in cluster.keelfs("backup", "list", *at).stderr, leaked.exists()) == (True, True)
+
+
+def test_a_store_that_a_mirror_reads_can_be_freed_ahead_of_the_backups(home: Path) -> None:
+    with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
+        top = cluster.start_mounted()
+        write_and_sync(top / "old", os.urandom(12 * MIB))
+        with cluster.mirror("m1") as mirror:
+            mirror.server.start()
+            fill(disk, leave=0)
+            (top / "old").unlink()
+            release = partial(cluster.keelfs, "gc", cluster.url, "--delete", "--ahead-of-backups", check=False)
+            wait_for(lambda: release() and free_bytes(disk) > 11 * MIB, "the objects to be deleted")
+
+
 def test_delete_commands_report_how_much_space_they_free(home: Path) -> None:
     with Cluster(home) as cluster:
         (folder := cluster.start_mounted() / "folder").mkdir()
