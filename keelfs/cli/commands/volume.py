@@ -444,6 +444,7 @@ def destroy_volume(
     with cluster_client(url, admin_at) as client:
         volume = client.volume(name)
         warn_if_attached(client, name)
+        _warn_of_full_backups(client, name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
@@ -466,6 +467,15 @@ def destroy_volume(
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:
         say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+
+
+def _warn_of_full_backups(client: AdminClient, name: str) -> None:
+    with suppress(ClientError):  # a mirror has no backups, and the next call gives the better error
+        if client.backup_status(name).is_full:
+            say(
+                "warning: the store of the backups is full. Until they have caught up, a restore of the cluster brings "
+                f"volume {name} back without its data"
+            )
 
 
 def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -> int:

@@ -122,15 +122,11 @@ def decode_lag(value: bytes) -> NoteLag:
 
 def released_ns(txn: ReadTxn, volume: int) -> int:
     """Return the steady time up to which the volume's queued slices do not wait for the backups, or -1."""
-    value = txn.get(_released_key(volume))
+    value = txn.get(keys.released(volume))
     try:
         return -1 if value is None else codec.decode_counter(value) - 1  # a later entry may have the same time
     except CorruptState:  # fsck reports it
         return -1
-
-
-def _released_key(volume: int) -> bytes:
-    return keys.RELEASED + volume.to_bytes(8)
 
 
 def unrehearsed_s(now_s: int, *, rehearsed_s: int, since_s: int) -> int:
@@ -184,5 +180,5 @@ def note_lag(txn: WriteTxn, _: Context, op: NoteLag) -> Result:
 
 def release_deletions(txn: WriteTxn, ctx: Context, op: ReleaseDeletions) -> Result:
     """Record that the slices which the volume has queued so far may be deleted without waiting for the backups."""
-    txn.put(_released_key(op.volume), codec.encode_counter(ctx.now_ns))
+    txn.put(keys.released(op.volume), codec.encode_counter(ctx.now_ns))
     return Result()

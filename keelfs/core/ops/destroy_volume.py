@@ -125,10 +125,9 @@ def _finish(txn: WriteTxn, ctx: Context, volume: Volume) -> Result:
     for key in (keys.trash(volume.id), keys.detached(volume.id, volume.root)):
         txn.delete(key)
     ctx.accounting.accounts.close_volume(volume.id)
-    if txn.get(keys.quarantine(volume.id)) is not None:
-        txn.delete(keys.quarantine(volume.id))
-    if txn.get(keys.snapshot_head(volume.id, catalog.ANYWHERE)) is not None:
-        txn.delete(keys.snapshot_head(volume.id, catalog.ANYWHERE))
+    for key in (keys.quarantine(volume.id), keys.snapshot_head(volume.id, catalog.ANYWHERE), keys.released(volume.id)):
+        if txn.get(key) is not None:
+            txn.delete(key)
     if (move := moves.find(txn, volume.id)).arrived_ns and not move.was_attempted:
         txn.delete(keys.move(volume.id))
     txn.delete(keys.volume_name(volume.name))

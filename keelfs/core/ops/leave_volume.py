@@ -126,6 +126,8 @@ def _remove(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
 
 def _finish(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     volumes.drop_record(txn, op.volume)
+    if txn.get(keys.released(op.volume)) is not None:  # it concerns this group's backups, so it has not moved
+        txn.delete(keys.released(op.volume))
     return replace(move, phase=Phase.GONE, batches=0, owner="", owner_in="")
 
 

@@ -396,6 +396,16 @@ async def test_a_move_adjusts_expiry_times_to_the_steady_time_of_the_target(ahea
     assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
 
 
+async def test_a_release_of_deletions_ends_with_a_move() -> None:
+    """The target's backups are others, and the source would otherwise keep the key forever."""
+    cluster = Cluster(2, steps=0)
+    cluster.busy = False
+    cluster.load.world.serve(e.ReleaseDeletions(cluster.load.world.volume))
+    assert list(cluster.owner.txn.scan(keys.RELEASED))
+    await cluster.move()
+    assert not [key for group in cluster.groups.values() for key in group.txn.scan(keys.RELEASED)]
+
+
 async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
     cluster = Cluster(2, steps=0)
     cluster.busy = False

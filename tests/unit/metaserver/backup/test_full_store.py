@@ -6,9 +6,11 @@ If the latest backed-up state still refers to such objects, an administrator mus
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -18,6 +20,7 @@ import pytest
 from keelfs.admin.node import protection
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
+from keelfs.cli.commands.volume import destroy_volume
 from keelfs.core import keys, reads
 from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.backup.archive import Archive
@@ -108,6 +111,39 @@ async def test_a_release_outlasts_its_leader_and_covers_neither_later_removals_n
         await until(lambda: site.server.leader_state.archiver.stalled)
         peer = await site.peer()
         assert await until(lambda: deletable(peer)) == [first_slice]
+
+
+@pytest.mark.full
+async def test_a_destroyed_volume_leaves_no_release_behind(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        refused.add("/")
+        await remove(peer, 1)
+        assert await release(site)
+        refused.clear()
+        await until(lambda: not site.server.leader_state.archiver.error)
+        await ask(site, lambda client: client.destroy_volume("vol", force=True))
+        assert not list(site.server.store.scan(keys.RELEASED))
+
+
+@pytest.mark.full
+async def test_destroying_a_volume_warns_if_the_backups_cannot_record_that(
+    bucket: Bucket, tmp_path: Path, refused: set[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Regression: the command silently deleted data that a restore of the cluster would need."""
+    async with bucket.served(tmp_path / "data") as site:
+        await site.make_volume("other", store=bucket.store.url)
+        await bucket.write(peer := await site.peer(), 1)
+        for name in ("other", "vol"):
+            await ask(site, lambda client, name=name: store_owner.take_ownership_at(client, client.volume(name)))
+        destroy = partial(asyncio.to_thread, destroy_volume, yes=True, force=True, admin_at=site.admin)
+        await destroy(f"keel://{site.listen}/other")
+        assert "without its data" not in capsys.readouterr().err
+        refused.add("/")
+        await remove(peer, 1)
+        await two_failed_uploads(site)
+        await destroy(f"keel://{site.listen}/vol")
+        assert "without its data" in capsys.readouterr().err
 
 
 @pytest.mark.full
