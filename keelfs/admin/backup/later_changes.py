@@ -71,6 +71,12 @@ def find(source: OpenedArchive, replay: ArchiveReplay, only_uuid: str = "") -> L
     return max(changes, key=lambda change: change.recorded_s, default=None)
 
 
+def find_if_stopped(source: OpenedArchive, replay: ArchiveReplay, only_uuid: str = "") -> LaterChange | None:
+    """Like `find`, but return None if the backups have grown since the replay: a running cluster is always ahead of it."""
+    change = find(source, replay, only_uuid)
+    return None if change is None or replay.has_more() else change
+
+
 def _volumes(source: OpenedArchive, replay: ArchiveReplay, only_uuid: str) -> Iterator[_Watched]:
     """Yield the volumes of the state, and those that only the archive lists for its Raft group."""
     state, archive, known = replay.store, source.archive, set[str]()

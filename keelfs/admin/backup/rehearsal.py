@@ -137,9 +137,8 @@ def _rehearse_once(
             report.wall_ns, report.is_compared = replay.wall_ns, live is not None
             report.errors = comparison.errors()
             report.is_damaged = bool(report.errors)
-            if live is None and (later_change := later_changes.find(OpenedArchive(archive, archive.store.url), replay)):
-                # A cluster that still runs is always a little ahead, and has added to the backups meanwhile.
-                report.warnings += [str(later_change)] if later_change.is_unusual and not replay.has_more() else []
+            if live is None and (change := later_changes.find_if_stopped(OpenedArchive(archive, archive.store.url), replay)):
+                report.warnings += [str(change)] if change.is_unusual else []
             _check_state(replay.store, live, progress, report)
             with contextlib.suppress(CorruptState):  # fsck has reported it
                 report.unchecked_backups = _count_without_snapshot(archive, replay.store, group, earlier)

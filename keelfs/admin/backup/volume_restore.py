@@ -76,9 +76,9 @@ def restore(
         replay.run()
         later_change = None
         if earlier is None and not until_ns:
+            later_change = later_changes.find_if_stopped(source, replay, backup.about.uuid)
             # Catch up once more, because a live volume keeps deleting data until the copy has marked it as shared.
             replay.advance()
-            later_change = later_changes.find(source, replay, backup.about.uuid)
         state = replay.store
         volume = _volume_by_uuid(state, backup.about.uuid)
         is_filtered = earlier is not None and not backup.about.ends_timeline

@@ -67,11 +67,11 @@ def load(
         else:
             end = End.FromString(frame.message)
             second_store, warnings = _second_store(client, name, header)
+            if second_store:  # first, because a finished load cannot be repeated
+                read_both = functools.partial(client.set_volume, name, json.dumps({"far_store": second_store}))
+                call_with_retries(read_both, RETRY_TIMEOUT_S)
             finish = functools.partial(client.finish_load, progress.volume_id, batch, end.nodes)
             volume = call_with_retries(finish, RETRY_TIMEOUT_S)
-            if second_store:
-                read_both = functools.partial(client.set_volume, name, json.dumps({"far_store": second_store}))
-                volume = call_with_retries(read_both, RETRY_TIMEOUT_S)
             return LoadResult(volume, end.nodes, progress.batches, detached, [*header.warnings, *warnings])
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 

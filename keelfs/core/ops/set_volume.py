@@ -10,7 +10,8 @@ determine the data layout.
 - `slices_from` is not stored. It raises the counter of slice numbers when the volume adopts a store (cluster/forks.py).
 - `far_store` names the old store when the volume's data begins to move to another one. It also sets `store_since` to the next
   slice number, so only slices with lower numbers can have objects in the old store. Before the final round of copying,
-  `slices_min` is set to that number, so that no more such slices are committed (keelfs/admin/stores/moving.py).
+  `slices_min` is set to that number, so that no more such slices are committed (keelfs/admin/stores/moving.py). It is the
+  only setting that a volume can get while it is being loaded (keelfs/admin/dump/volume_load.py).
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost", "wri
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
-    volume = load_volume(txn, op.volume)
     changes = parse_object(op.settings_json)
+    volume = load_volume(txn, op.volume, loading=changes.keys() == {"far_store"})
     floor = changes.pop("slices_from", 0)
     if type(floor) is not int or type(changes.get("store_lost", "")) is not str:
         raise FsError(errno.EINVAL, "slices_from must be a number, and store_lost a string")

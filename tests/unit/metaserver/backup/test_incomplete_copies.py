@@ -10,12 +10,13 @@ import shutil
 import time
 from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 import typer
 
-from keelfs.admin.backup import cluster_restore, source, volume_restore
+from keelfs.admin.backup import cluster_restore, later_changes, source, volume_restore
 from keelfs.admin.backup.rehearsal import rehearse
 from keelfs.admin.dump import dump_file, volume_load
 from keelfs.admin.node import protection
@@ -100,6 +101,30 @@ async def test_a_copy_of_the_latest_state_reports_that_the_log_has_lost_its_end(
     assert str(outcome.later_change).startswith(TOO_EARLY)
 
 
+async def test_a_copy_of_a_running_volume_does_not_report_the_changes_made_meanwhile(bucket: Bucket, tmp_path: Path) -> None:
+    """Regression: a busy volume is always ahead of the replay, which gave a warning, or the exit code 3 after a long one."""
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        loop, find = asyncio.get_running_loop(), later_changes.find
+
+        async def change() -> None:
+            await bucket.write(await site.peer(), 2)
+            await flush(site)
+            await record_position(site, bucket)
+
+        def find_after_a_change(*arguments: Any) -> later_changes.LaterChange | None:
+            asyncio.run_coroutine_threadsafe(change(), loop).result()
+            found = find(*arguments)
+            assert found is not None
+            return found
+
+        archive = source.OpenedArchive(bucket.archive, bucket.store.url)
+        latest = source.select_backup(archive, "vol", "latest")
+        with mock.patch.object(later_changes, "find", find_after_a_change):
+            outcome = await ask(site, lambda client: volume_restore.restore(archive, latest, 0, client, "copy", silent))
+    assert outcome.later_change is None
+
+
 async def interrupt_a_move(site: Harness, bucket: Bucket, new: Bucket) -> tuple[bytes, str]:
     """Leave one file in each store of a move. Return a dump, and the name of a backup."""
     await bucket.write(peer := await site.peer(), 1)
@@ -138,6 +163,24 @@ async def test_a_copy_from_an_unfinished_move_has_the_data_of_both_stores(bucket
         shutil.copytree(bucket.path / "vol/chunks", new.path / "vol/chunks", dirs_exist_ok=True)
         await ask(site, lambda client: moving.move(client, "copy", new.store.url, print, settle_s=0))
         shutil.rmtree(bucket.path)
+        await check_copy(site)
+
+
+@pytest.mark.parametrize("call", ["set_volume", "finish_load"])
+async def test_an_interrupted_load_from_a_move_can_be_repeated(bucket: Bucket, tmp_path: Path, call: str) -> None:
+    """Regression: the volume was finished before it got its second store, and then no command could add that."""
+    async with bucket.served(tmp_path / "data") as site:
+        dump, _ = await interrupt_a_move(site, bucket, Bucket(tmp_path / "new"))
+        original = getattr(AdminClient, call)
+
+        def interrupted(client: AdminClient, *arguments: Any) -> Any:
+            if call == "finish_load" or "far_store" in arguments[1]:
+                raise ClientError("interrupted")
+            return original(client, *arguments)
+
+        with mock.patch.object(AdminClient, call, interrupted), pytest.raises(ClientError, match="interrupted"):
+            await ask(site, partial(load, dump))
+        assert "also reads from" in (await ask(site, partial(load, dump))).warnings[0]
         await check_copy(site)
 
 
@@ -181,6 +224,13 @@ async def test_gc_keeps_the_objects_of_backups_after_a_rehearsal_has_found_damag
         capsys.readouterr()
         await asyncio.to_thread(backup_commands.list_backups, url, admin_at=site.admin)
         assert "some of these backups may be unusable" in capsys.readouterr().err
+        # A full store refuses the rehearsal that would lift this, so there must be another way out.
+        with pytest.raises(typer.Exit):
+            await asyncio.to_thread(gc, url, delete=True, older_than="0s", processes=1, admin_at=site.admin)
+        assert "keelfs backup setup SERVER --off" in capsys.readouterr().err
+        await ask(site, lambda client: client.set_backups("", b""))
+        await asyncio.to_thread(gc, url, delete=True, older_than="0s", processes=1, admin_at=site.admin)
+        assert not list(bucket.store.list("vol/chunks/"))
 
 
 async def test_the_commands_for_backups_say_that_imported_data_is_not_protected(
