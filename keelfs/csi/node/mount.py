@@ -380,8 +380,8 @@ class NodeMount:
             if self._state.has_holder() and self._state.status().state is HolderState.SERVING:
                 cause = f"the mount pod is still storing them; see kubectl logs {self.record.pod} -n {host.cluster.namespace}"
             message = (
-                f"unsynced changes in {self._place} wait on this node, and a reboot would lose them. To discard them, run: "
-                f"kubectl annotate --overwrite node {host.name} {ABANDON}={self.home.name}. Cause: {cause}"
+                f"unsynced changes in {self._place} may be waiting on this node, and a reboot would lose them. To discard "
+                f"them, run: kubectl annotate --overwrite node {host.name} {ABANDON}={self.home.name}. Cause: {cause}"
             )
             _log.warning(message, mount=self.home.name)
             await host.cluster.warn_node("MountWaiting", message)

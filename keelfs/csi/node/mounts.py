@@ -36,7 +36,7 @@ class Mounts:
         self._host = host
         self._directory = host.plugin_dir / "mounts"
         self._tasks: dict[NodeMount, asyncio.Task[None]] = {}
-        self._secret_names: dict[str, tuple[str, str] | None] = {}  # by the key of the mount
+        self._secret_names: dict[str, tuple[str, str] | None] = {}  # by the ID of the mount
 
     def __iter__(self) -> Iterator[NodeMount]:
         return iter(list(self._tasks))
@@ -89,9 +89,7 @@ class Mounts:
     async def renew_tokens(self) -> None:
         """Sign a new token for each mount, after rereading the mount's Secret if the driver has access to it."""
         secret_cache: _Secrets = {}
-        self._secret_names = {
-            key: name for key, name in self._secret_names.items() if key in {mount.record.key for mount in self}
-        }
+        self._secret_names = {mount_id: name for mount_id, name in self._secret_names.items() if self._is_known(mount_id)}
         for mount in self:
             secret_error = await self._refresh_secret(mount, secret_cache)
             try:
@@ -128,11 +126,11 @@ class Mounts:
 
         CSI calls do not name the Secret, so it is found through a target path, which ends with PERSISTENT_VOLUME/mount.
         """
-        record = mount.record
+        record, mount_id = mount.record, mount.home.name
         target = next((target for staged in record.volumes.values() for target in staged.targets), record.last_target)
-        if record.key not in self._secret_names and target:
-            self._secret_names[record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
-        return self._secret_names.get(record.key)
+        if mount_id not in self._secret_names and target:
+            self._secret_names[mount_id] = await self._host.cluster.secret_of(Path(target).parent.name)
+        return self._secret_names.get(mount_id)
 
     async def _renew(self, mount: NodeMount, secret_error: str) -> None:
         if mount.credentials is None or mount.is_ending:

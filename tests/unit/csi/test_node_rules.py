@@ -20,6 +20,7 @@ from keelfs.csi.names import ABANDON
 from keelfs.csi.node import mount as node_mount
 from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.host import Host, Times
+from keelfs.csi.node.mounts import Mounts
 from keelfs.csi.node.record import NodeMountRecord
 from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.node.state_dir import StateDir
@@ -111,6 +112,18 @@ async def test_an_unused_mount_waits_for_a_pod_until_an_administrator_gives_it_u
     await until(running.done)
     assert not cluster.by_name
     cluster.warn_node.assert_awaited_with("MountAbandoned", ANY)
+
+
+async def test_a_waiting_mount_of_a_deleted_claim_does_not_hide_the_secret_of_its_successor(
+    mount: node_mount.NodeMount, host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: claims that share mounts have the same key, under which the missing Secret was remembered."""
+    names = {"live": ("secret", "team")}
+    monkeypatch.setattr(host.cluster, "secret_of", AsyncMock(side_effect=names.get), raising=False)
+    mount.record.last_target = "/deleted/mount"
+    record = mount.record.model_copy(update={"last_target": "/live/mount"})
+    successor, mounts = node_mount.NodeMount(host, mount.home.with_name("next"), record), Mounts(host)
+    assert [await mounts._secret_name(each) for each in (mount, successor)] == [None, names["live"]]
 
 
 async def test_takeover_records_from_before_a_reboot_are_not_stored(mount: node_mount.NodeMount, cluster: FakeCluster) -> None:
