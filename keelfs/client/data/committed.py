@@ -161,7 +161,10 @@ class CommittedData:
             attr, maps = await self._service.read(self._ino, first_missing, count)
             if epoch != self._epoch:
                 continue  # the maps were dropped while the request was in flight, so the answer may be outdated
-            if (fields := attr.fields).data_version > self.version:
+            fields = attr.fields
+            # A truncation in the same log entry as this mount's commit has its version. The old size would turn it into a hole.
+            is_cut = fields.data_version == self.version and fields.size < self.size
+            if fields.data_version > self.version or is_cut:
                 self._track_append()
                 self.size = self.size if self._resizing else fields.size
                 self.drop(fields.data_version)

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr
+from keelfs.client.attr import Attr, with_local_writes
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
@@ -112,6 +112,17 @@ async def test_an_append_after_a_truncate_by_another_mount_leaves_no_hole() -> N
     mounts.service.set_size(INO, 0)
     await mounts.do(mounts.a.flush())
     assert await mounts.content() == b"new"
+
+
+async def test_a_truncation_in_the_log_entry_of_a_commit_does_not_read_as_a_hole() -> None:
+    """Regression: both changes have one version, so the mount kept the commit's size, and read zeros up to it."""
+    mounts = Mounts()
+    await mounts.append(mounts.a, b"old" * 100)
+    await mounts.do(mounts.a.flush())
+    truncated = mounts.service.set_size(INO, 0)
+    mounts.a.refresh(with_local_writes(truncated, 300, 0, 0, False, 0))  # the truncation's version, and the commit's size
+    assert mounts.a.size == 300
+    assert await mounts.read(mounts.a) == b""
 
 
 async def test_the_commit_callback_reports_whether_an_append_landed_at_another_offset() -> None:
