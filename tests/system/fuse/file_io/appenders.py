@@ -6,6 +6,7 @@ import ctypes
 import fcntl
 import os
 import random
+import re
 import struct
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -98,6 +99,25 @@ def follow(path: Path, flags: str, via: str, ended: Path) -> bytes:
 
         wait_for(read_to_the_end, "the writers' end")
     return bytes(seen)
+
+
+def without_early_appends(seen: bytes, contents: bytes, neighbors: list[Appender]) -> bytes:
+    """Correct what a cached follower has read wherever it shows a cached append of its own mount ahead of its place.
+
+    `neighbors` append on that mount. The kernel copies such an append into the pages at its old size before it tells the mount
+    (fuse_perform_write), so a follower can see it there. Any other wrong byte stays.
+    """
+    situations = [(each, each.situation("kernel")) for each in neighbors]
+    cached = [each for each, now in situations if not (now.bypasses_page_cache or now.open_flags & os.O_DIRECT)]
+    if seen == contents or len(seen) != len(contents):
+        return seen
+    corrected = bytearray(seen)
+    for record in (each.record(number) for each in cached for number in range(len(each.sizes))):
+        header, filling = record[: _HEADER.size], record[-1:]
+        pattern = re.compile(b"(?:%b)?%b+" % (re.escape(header), re.escape(filling)))
+        for match in pattern.finditer(seen, 0, contents.rfind(filling) + 1):
+            corrected[match.start() : match.end()] = contents[match.start() : match.end()]
+    return bytes(corrected)
 
 
 def check_records(path: Path, appenders: list[Appender], may_tear: bool) -> bytes:

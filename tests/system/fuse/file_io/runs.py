@@ -18,7 +18,7 @@ import pytest
 from tests.kit import acl_text
 from tests.kit.async_io import IO_URING
 from tests.kit.real.cluster import Cluster
-from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender
+from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender, without_early_appends
 from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file, expect_equal
 from tests.system.fuse.file_io.differences import Remedy, needs
 from tests.system.fuse.file_io.steps import Step
@@ -220,7 +220,10 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
         contents = [workers[0].call(check_records, path, appenders, may_tear) for path in paths]
         expect_equal("the second mount's file", contents[1], contents[0], "on the first")
         for number, seen in enumerate(followed):
-            expect_equal(f"follower {number} has read", seen, contents[0], "in the file")
+            is_cached = "O_DIRECT" not in followers[number][0]
+            neighbors = [each for each in appenders if is_cached and each.writer % 2 == number]
+            corrected = without_early_appends(seen, contents[0], neighbors)
+            expect_equal(f"follower {number} has read", corrected, contents[0], "in the file")
     except Mismatch as mismatch:
         raise Mismatch("\n".join(map(str, [f"seed {seed}: {mismatch}", *appenders, f"followers: {followers}"]))) from None
     place.remove()
