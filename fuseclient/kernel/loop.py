@@ -66,6 +66,7 @@ from keelfs.fuseclient.kernel.routes import (
     reply_keeping_name,
     routes,
 )
+from keelfs.fuseclient.kernel.size_resets import sets_size
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
@@ -467,14 +468,11 @@ class KernelDriver:
         if request.is_direct or not (ino in self._old_sizes or ino in self._cut_files):
             return pieces
         length = sum(map(len, pieces))
-        if length < request.size and ino in self._cut_files:
-            unanswered = [pending.future for pending in self._pending.values() if pending.ino == ino and _truncates(pending)]
-            if unanswered or self._ctx.cuts.is_waking(ino):
-                retry = functools.partial(route.call, self._ctx, ino, request, caller)
-                waiting = _call_async(retry, after=self._ctx.cuts.wait(ino, unanswered))
-                self._answer_later(unique, route, ino, request, caller, waiting)
-                return None
-            self._ctx.cuts.forget((ino,))
+        wait = None if length == request.size else self._wait_for_size(ino, request.offset + length)
+        if wait is not None:
+            retry = functools.partial(route.call, self._ctx, ino, request, caller)
+            self._answer_later(unique, route, ino, request, caller, _call_async(retry, after=wait))
+            return None
         if ino not in self._old_sizes:
             return pieces
         verdict = self._notifier.ends.may_answer(
@@ -486,6 +484,22 @@ class KernelDriver:
             return pieces if length == request.size else _AtOnce(pieces)
         self._answer_later(unique, route, ino, request, caller, _return_after(verdict, pieces))
         return None
+
+    def _wait_for_size(self, ino: int, end: int) -> Awaitable[None] | None:
+        """Return what a short READ must wait for before it runs again, or None. `end` is where its data ends."""
+        ctx = self._ctx
+        if ino in self._cut_files:
+            unanswered = [pending.future for pending in self._pending.values() if pending.ino == ino and _truncates(pending)]
+            if unanswered or ctx.cuts.is_waking(ino):
+                return ctx.cuts.wait(ino, unanswered)
+            ctx.cuts.forget((ino,))
+        if end >= self._old_sizes.get(ino, 0) or ino in ctx.resets.impossible or self._notifier.ends.is_deferred(ino):
+            return None
+        if ctx.operations.io.size_for_writers(ino) is None:
+            return None
+        return ctx.resets.hold_read(
+            ino, lambda: any(pending.ino == ino and pending.route.opcode == Opcode.WRITE for pending in self._pending.values())
+        )
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -524,7 +538,8 @@ class KernelDriver:
         """
         file_of = AFTER_PAGES.get(route.opcode)
         dropped = None if file_of is None else self._notifier.dropped(file_of(ino, request, value))
-        if dropped is None:
+        # The READs that wait for a reset block the drop, so the reset's lookup must not wait for it (size_resets.py).
+        if dropped is None or (route.opcode == Opcode.LOOKUP and self._ctx.resets.has_name(request.name)):
             return False
         # The value may become stale during the wait, so the kernel must not cache it.
         self._answer_later(unique, route, ino, request, caller, _return_after(dropped, value), self._ctx.uncacheable())
@@ -537,6 +552,9 @@ class KernelDriver:
         # Record what this reply lets the kernel cache. Otherwise the next invalidation would be omitted as redundant.
         if (described := INODES_IN_REPLY.get(route.encode)) is not None:
             self._invalid.note_answer(pid, described(value), is_change=route.opcode not in _REPEATABLE)
+            if ino in self._old_sizes and route.opcode in (Opcode.GETATTR, Opcode.STATX):
+                is_read = any(each.ino == ino and each.route.opcode == Opcode.READ for each in self._pending.values())
+                self._ctx.resets.void_smaller_size(value, is_read=is_read)
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
             self._invalid.note_cache_fill(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
@@ -687,7 +705,7 @@ def request_name(opcode: Opcode) -> str:
 
 def _truncates(pending: Pending) -> bool:
     if pending.route.opcode == Opcode.SETATTR:
-        return bool(pending.request.valid & FATTR_SIZE)
+        return sets_size(pending.request)
     return pending.route.opcode == Opcode.OPEN and bool(pending.request.flags & os.O_TRUNC)
 
 

@@ -85,12 +85,25 @@ class OpenInodes:
         return self.stores.wait_until_begun(key, even_if_queued=True) and self._can_raise
 
     async def reload_size(self, ino: int) -> int | None:
-        if not self.mountpoint:
+        try:
+            return int(await self.run_child(_LOOKUP_PROGRAM, ino, secrets.token_hex(16).encode()))
+        except (OSError, ValueError, subprocess.SubprocessError) as failure:
+            log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
             return None
-        name = secrets.token_hex(16).encode()
+
+    async def run_child(self, program: str, ino: int, name: bytes) -> bytes:
+        """Run a Python program whose input is a path to the file, which ends in the secret `name`. Returns its output.
+
+        Raises OSError or SubprocessError. The path is not an argument, because it would let other users open the file.
+        """
+        if not self.mountpoint:
+            raise OSError("the mountpoint is unknown")
+        command, path = [sys.executable, "-I", "-S", "-c", program], os.path.join(self.mountpoint, name)
         self.aliases[name] = ino
         try:
-            return await asyncio.to_thread(_cached_size, os.path.join(self.mountpoint, name))
+            return await asyncio.to_thread(
+                subprocess.check_output, command, input=path, stderr=subprocess.DEVNULL, timeout=_LOOKUP_TIMEOUT_S
+            )
         finally:
             del self.aliases[name]
             self._drop_name(name)
@@ -123,14 +136,3 @@ class OpenInodes:
         with contextlib.suppress(OSError):  # ENOTDIR is the normal result
             self._channel.send(message)
         return True
-
-
-def _cached_size(path: bytes) -> int | None:
-    """Look up a path in a child process, and return the size that the kernel then has. Returns None if that fails."""
-    command = [sys.executable, "-I", "-S", "-c", _LOOKUP_PROGRAM]
-    try:
-        # The path is not an argument, because it would let other users open the file.
-        return int(subprocess.run(command, input=path, capture_output=True, timeout=_LOOKUP_TIMEOUT_S, check=True).stdout)
-    except (OSError, ValueError, subprocess.SubprocessError) as failure:
-        log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
-        return None

@@ -51,6 +51,7 @@ from keelfs.fuseclient.kernel.own_cuts import OwnCuts
 from keelfs.fuseclient.kernel.programs import Programs
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.replies import Replies
+from keelfs.fuseclient.kernel.size_resets import SizeResets, is_reset, sets_size
 from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.protos.lease_times import CACHED_S
 
@@ -93,6 +94,7 @@ class RouteContext:
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
         self.truncations = Truncations()
         self.cuts = OwnCuts(lambda ino: self.notifier.files.start_barrier(ino) is not None)
+        self.resets = SizeResets(self.notifier, operations)
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_uncacheable = False
         # There are three encoders, which let the kernel cache nothing, only attributes, or both names and attributes.
@@ -171,6 +173,7 @@ class RouteContext:
                 self.set_id.difference_update(evicted)
             if self.cuts.files:
                 self.cuts.forget(evicted)
+            self.resets.forget(evicted)
             self.notifier.forget(evicted)
             self.dentries.note_evicted(len(evicted))
             self.operations.forget(evicted)
@@ -211,6 +214,8 @@ class Route:
 def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
+    if ctx.aliases and ctx.resets.has_name(r.name):
+        return ctx.resets.look_up(ctx.aliases[r.name])
     if ctx.aliases and r.name in ctx.aliases:  # this lookup only corrects the size of a file (open_inodes.py)
         return ctx.operations.attributes.getattr(ctx.aliases[r.name], None)
     # This caller's last lookup could not drop the former name of a moved directory. The kernel then retries once, and this
@@ -395,6 +400,9 @@ async def _truncate_if_asked(ctx: RouteContext, ino: int, r: codec.SetAttr, call
 
 
 def _setattr(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
+    if is_reset(r):
+        ctx.cuts.begin(ino, r.mtime_nsec)
+        return ctx.resets.answer_setattr(ino)
     if r.valid & FATTR_SIZE and r.valid & p.FATTR_FH:
         # This may be the kernel's own truncation after a failed write, which would cut off the appends of other mounts.
         return _truncate_if_asked(ctx, ino, r, caller)
@@ -495,7 +503,10 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
-        return ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
+        written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
+    if r.mode & os.O_APPEND and (ino in ctx.notifier.ends.old_sizes or not isinstance(written, int)):
+        return ctx.resets.finish_append(ino, r.offset, written)
+    return written
 
 
 #: The flags of WRITEs that clear set-id bits and capabilities. Write-back from a memory mapping (WRITE_CACHE) always clears
@@ -698,7 +709,9 @@ def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, a
     # The kernel is certain to replace its cached mode now. The encoder adds the inode again if it still has set-id bits.
     ctx.set_id.discard(attr.ino)
     ctx.notifier.owners.forget((attr.ino,))
-    if r.valid & FATTR_SIZE:
+    if is_reset(r):
+        ctx.notifier.ends.old_sizes[ino] = size_of(attr)
+    if sets_size(r):
         ctx.cuts.note_answer(ino, None)
         ctx.operations.io.note_resized(ino, size_of(attr))
     return _attr(ctx, unique, ino, r, attr)
@@ -900,7 +913,7 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
     Opcode.LOOKUP: _file_of,
     Opcode.GETATTR: _file_of,
     Opcode.STATX: _file_of,
-    Opcode.SETATTR: lambda ino, r, attr: 0 if r.valid & FATTR_SIZE else ino,
+    Opcode.SETATTR: lambda ino, r, attr: 0 if sets_size(r) else ino,
 }
 
 #: For each encoder that sends attributes: a function that returns their inodes.

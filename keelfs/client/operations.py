@@ -267,6 +267,9 @@ class IoOperations(Protocol):
         Without them, the flags of the open count. `pid` is the writing thread, or 0.
         """
 
+    def size_for_writers(self, ino: int) -> int | None:
+        """Return a file's size on this mount, or None if no handle can write it."""
+
     def note_extended(self, ino: int, end: int) -> None:
         """Record that the kernel gets an answer after which its size is at least `end`.
 

@@ -576,6 +576,10 @@ class FileIo:
                 await self._cache.visible(ino)
         return count
 
+    def size_for_writers(self, ino: int) -> int | None:
+        file = self._files.get(ino)
+        return file.size if file is not None and file.opens > file.readers else None
+
     def note_extended(self, ino: int, end: int) -> None:
         file = self._files.get(ino)
         if file is not None and file.in_kernel is not None:

@@ -318,6 +318,9 @@ class ToyFilesystem:
         self.touch(node)
         return len(data)
 
+    def size_for_writers(self, ino: int) -> int | None:
+        return None
+
     def note_extended(self, ino: int, end: int) -> None:
         pass
 

@@ -1,0 +1,138 @@
+"""Gives the kernel the true size of a file that another mount has shortened while this mount has it open for writing.
+
+A short READ cannot do that (file_ends.py). The kernel ignores its end during a write, and each append restores the old size,
+because it ends at the kernel's offset plus its length (fuse_write_update_attr). A reader would get zeros up to there.
+
+Only SETATTR is ordered with the writes: its caller locks the inode, and takes the size from the answer. So a child process
+calls utime(2) on a secret name of the file (open_inodes.py), with times that the driver recognizes and does not store. Short
+READs wait for that *reset*, and from then on treat it as a truncation (own_cuts.py). An append at the old size starts one too.
+
+A write that has locked the inode may itself be waiting for a page of such a READ. The READ is then refused. The kernel retries
+a read-ahead, and otherwise the program gets EINTR.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import secrets
+import subprocess
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr, size_of
+from keelfs.client.operations import FATTR_SIZE, Operations
+from keelfs.fuseclient.kernel import codec
+from keelfs.fuseclient.kernel.file_ends import POLL_S
+from keelfs.fuseclient.kernel.notify import KernelNotifier
+
+#: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
+_MARK: Final = (7, 618_033_988)
+#: The modification time is the child's process ID, which the kernel may not show to a pod's mount.
+_PROGRAM: Final = f"import os, sys; os.utime(sys.stdin.buffer.read(), ns=({_MARK[0] * 10**9 + _MARK[1]}, os.getpid()))"
+#: Stands for a handle that cannot read. Attributes for a reader may wait for a page drop, which the READs of a reset block.
+_FOR_A_WRITER: Final = os.O_WRONLY
+_BLOCKED_POLLS_MAX: Final = 20  # the kernel does not say whether the lock's holder waits for a page or for a CPU
+
+log = get_logger(__name__)
+
+
+def is_reset(request: codec.SetAttr) -> bool:
+    return (request.atime, request.atime_nsec) == _MARK
+
+
+def sets_size(r: codec.SetAttr) -> bool:
+    return bool(r.valid & FATTR_SIZE) or is_reset(r)
+
+
+@dataclass(slots=True)
+class _Reset:
+    name: bytes = field(default_factory=lambda: secrets.token_hex(16).encode())
+    is_looked_up: bool = False
+    child: asyncio.Task[None] = field(init=False)
+
+
+class SizeResets:
+    """The resets of one mount whose SETATTR has not arrived yet, by inode."""
+
+    def __init__(self, notifier: KernelNotifier, operations: Operations) -> None:
+        self.impossible: set[int] = set()  # the child cannot reach the mountpoint, or may not set the file's times
+        self._notifier = notifier
+        self._files = notifier.files
+        self._operations = operations
+        self._resets: dict[int, _Reset] = {}
+
+    def has_name(self, name: bytes) -> bool:
+        return any(reset.name == name for reset in self._resets.values())
+
+    def look_up(self, ino: int) -> Attr | Awaitable[Attr]:
+        """Answer the lookup of a reset's secret name."""
+        self._resets[ino].is_looked_up = True
+        self._notifier.void_answers(ino)  # with a smaller size, the child would wait for the READs' pages
+        return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
+
+    def answer_setattr(self, ino: int) -> Attr | Awaitable[Attr]:
+        self._resets.pop(ino, None)
+        return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
+
+    def void_smaller_size(self, attr: Attr, *, is_read: bool) -> None:
+        """Make the kernel ignore a smaller size in the answer to a GETATTR, if a READ is or may soon be waiting for a reset.
+
+        The caller would wait for the READ's page, and then clear it from that size on, although the file has grown meanwhile
+        (truncate_pagecache in fuse_change_attributes).
+        """
+        ino = attr.ino
+        if size_of(attr) >= self._notifier.ends.old_sizes.get(ino, 0) or ino in self.impossible:
+            return
+        if ino in self._resets or (is_read and self._operations.io.size_for_writers(ino) is not None):
+            self._notifier.void_answers(ino)
+
+    def forget(self, inodes: Iterable[int]) -> None:
+        self.impossible.difference_update(inodes)
+
+    async def finish_append(self, ino: int, offset: int, written: int | Awaitable[int]) -> int:
+        """Return the length of an append. If it ends beyond the file, first let a reset get ahead of the next append."""
+        count = await result_of(written)
+        if ino in self._notifier.ends.old_sizes and ino not in self.impossible:
+            size: int | None = await result_of(self._operations.io.size_for_writers(ino))  # behind a junction, it may wait
+            if size is not None and offset + count > size:
+                reset = self._start(ino)
+                while self._resets.get(ino) is reset and not reset.is_looked_up:  # noqa: ASYNC110  # rare, and brief
+                    await asyncio.sleep(POLL_S)
+        return count
+
+    async def hold_read(self, ino: int, has_write: Callable[[], bool]) -> None:
+        """Wait until a reset's SETATTR has arrived, or the reset has failed.
+
+        Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page.
+        """
+        reset, blocked_polls = self._start(ino), 0
+        while self._resets.get(ino) is reset:
+            is_blocked = reset.is_looked_up and not has_write() and self._files.start_barrier(ino) is not None
+            blocked_polls = blocked_polls + 1 if is_blocked else 0
+            if blocked_polls > _BLOCKED_POLLS_MAX:
+                raise FsError(errno.EINTR)
+            await asyncio.sleep(POLL_S)
+
+    def _start(self, ino: int) -> _Reset:
+        """Start a reset, unless one is under way."""
+        if (reset := self._resets.get(ino)) is None:
+            reset = self._resets[ino] = _Reset()
+            reset.child = asyncio.create_task(self._run(ino, reset))
+        return reset
+
+    async def _run(self, ino: int, reset: _Reset) -> None:
+        try:
+            await self._files.run_child(_PROGRAM, ino, reset.name)
+        except (OSError, subprocess.SubprocessError) as failure:
+            log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
+            if self._resets.get(ino) is reset and not isinstance(failure, subprocess.TimeoutExpired):
+                self.impossible.add(ino)
+        finally:
+            if self._resets.get(ino) is reset:
+                del self._resets[ino]

@@ -1,0 +1,135 @@
+"""One mount appends to a log and reads it, while another empties it, as logrotate's copytruncate does."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.pod_traits import Trait
+from tests.kit.waiting import let_pass, wait_for
+
+RECORD = b"x" * 700
+ROTATIONS = 6
+APPENDERS = pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["uncached", "cached"])
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+@pytest.fixture(scope="module", params=["local", "mount", "pod"])
+def directories(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[tuple[Path, Path]]:
+    """One directory, as the log's programs see it and as the one that empties it does."""
+    if request.param == "local":
+        yield cluster.home, cluster.home
+        return
+    yield cluster.mount("logger", traits=Trait.UNSEEN if request.param == "pod" else Trait.NONE), cluster.mountpoint
+    cluster.unmount("logger")
+
+
+@pytest.fixture
+def paths(request: pytest.FixtureRequest, directories: tuple[Path, Path]) -> tuple[Path, Path]:
+    here, there = (directory / request.node.name for directory in directories)
+    here.write_bytes(RECORD * 20)
+    return here, there
+
+
+def read_once(fd: int, size: int, offset: int) -> bytes | int:
+    """Call pread(2), and return the bytes or the errno. Unlike os.pread, the C function does not hide EINTR."""
+    buffer = ctypes.create_string_buffer(size)
+    count = _libc.pread(fd, buffer, ctypes.c_size_t(size), ctypes.c_long(offset))
+    return buffer.raw[:count] if count >= 0 else ctypes.get_errno()
+
+
+def follow(path: Path) -> Iterator[bytes]:
+    """Read as `tail -f` does."""
+    with open(path, "rb", buffering=0) as file:
+        while True:
+            if os.fstat(file.fileno()).st_size < file.tell():
+                file.seek(0)
+            yield file.read(8192)
+
+
+def reopen(path: Path) -> Iterator[bytes]:
+    while True:
+        yield path.read_bytes()
+
+
+def read_as_in_c(path: Path) -> Iterator[bytes]:
+    """Read the first bytes again and again. The kernel then never asks for the size."""
+    with open(path, "rb", buffering=0) as file:
+        while True:
+            result = read_once(file.fileno(), 2000, 0)
+            if result != errno.EINTR:
+                assert isinstance(result, bytes)
+                yield result
+
+
+@APPENDERS
+def test_a_read_ends_with_the_log_after_an_append_has_restored_the_old_size(paths: tuple[Path, Path], access: int) -> None:
+    here, there = paths
+    with open(os.open(here, access | os.O_APPEND), "wb", buffering=0) as log, open(here, "rb", buffering=0) as reader:
+        for _ in range(ROTATIONS):
+            log.write(RECORD * 20)
+            os.fsync(log)
+            os.truncate(there, 0)
+            log.write(RECORD)
+            assert read_once(reader.fileno(), 2000, 0) == RECORD
+
+
+@APPENDERS
+def test_an_appenders_position_follows_a_log_that_another_mount_has_emptied(paths: tuple[Path, Path], access: int) -> None:
+    """The position after an append is the kernel's size."""
+    here, there = paths
+    with open(os.open(here, access | os.O_APPEND), "wb", buffering=0) as log:
+        os.truncate(there, 0)
+        appends = itertools.count(1)
+        wait_for(lambda: log.write(RECORD) * next(appends) == log.tell(), "the true position")
+
+
+@pytest.mark.full
+@APPENDERS
+@pytest.mark.parametrize("read", [follow, reopen, read_as_in_c])
+def test_a_reader_of_a_busy_log_gets_no_zeros_when_another_mount_empties_it(
+    paths: tuple[Path, Path], access: int, read: Callable[[Path], Iterator[bytes]]
+) -> None:
+    """Regression: each append restored the kernel's old size, and the kernel padded the file to that size."""
+    (here, there), is_done = paths, threading.Event()
+    appends, parts = [], []
+
+    def keep_appending() -> None:
+        with open(os.open(here, access | os.O_APPEND), "wb", buffering=0) as log:
+            while not is_done.is_set():
+                appends.append(log.write(RECORD))
+                let_pass(0.001, "the program works")
+
+    def keep_reading() -> None:
+        for part in read(here):
+            parts.append(part)
+            if is_done.is_set():
+                return
+            let_pass(0.001, "the reader polls")
+
+    def wait_for_progress() -> None:
+        appended, seen = len(appends), len(parts)
+        wait_for(lambda: len(appends) > appended + 20 and any(parts[seen + 3 :]), "more appends and reads")
+
+    with ThreadPoolExecutor(2) as threads:
+        programs = [threads.submit(keep_appending), threads.submit(keep_reading)]
+        try:
+            for _ in range(ROTATIONS):
+                wait_for_progress()
+                os.truncate(there, 0)
+            wait_for_progress()
+        finally:
+            is_done.set()
+            for program in programs:
+                program.result()
+    assert sum(0 in part for part in parts) == 0
+    assert here.read_bytes() == there.read_bytes()
