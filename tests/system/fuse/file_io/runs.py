@@ -220,8 +220,8 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
         contents = [workers[0].call(check_records, path, appenders, may_tear) for path in paths]
         expect_equal("the second mount's file", contents[1], contents[0], "on the first")
         for number, seen in enumerate(followed):
-            is_cached = "O_DIRECT" not in followers[number][0]
-            neighbors = [each for each in appenders if is_cached and each.writer % 2 == number]
+            may_be_early = place.drivers[number] == "pyfuse3" and "O_DIRECT" not in followers[number][0]
+            neighbors = [each for each in appenders if may_be_early and each.writer % 2 == number]
             corrected = without_early_appends(seen, contents[0], neighbors)
             expect_equal(f"follower {number} has read", corrected, contents[0], "in the file")
     except Mismatch as mismatch:
