@@ -180,5 +180,5 @@ def note_lag(txn: WriteTxn, _: Context, op: NoteLag) -> Result:
 
 def release_deletions(txn: WriteTxn, ctx: Context, op: ReleaseDeletions) -> Result:
     """Record that the slices which the volume has queued so far may be deleted without waiting for the backups."""
-    txn.put(keys.released(op.volume), codec.encode_counter(ctx.now_ns))
+    txn.put(keys.released(op.volume), codec.encode_counter(ctx.entry_ns))
     return Result()

@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.core import codec, invariants, keys, machine, quarantine, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster import backups
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.lock.locks import F_WRLCK
@@ -258,6 +259,14 @@ def test_unlink_after_an_eviction_in_the_same_entry_gets_a_new_trash_directory()
     items = [Item(0, 0, 0, op) for op in (e.Unlink(world.root, b"a", ROOT), evict, e.Unlink(world.root, b"b", ROOT))]
     first, _, second = machine.apply(world.txn, e.Entry(world.index + 1, world.now_ns, tuple(items), world.volume))
     assert first.arrivals[-1][0].ino != second.arrivals[-1][0].ino
+
+
+def test_a_release_of_deletions_ends_at_its_steady_time_even_if_the_clock_is_ahead() -> None:
+    """The queue has steady times. With the time of day, a release also covered the removals that followed it."""
+    world = after("create /f 0644").world
+    steady_ns, item = world.now_ns + 5, Item(0, 0, 0, e.ReleaseDeletions(world.volume))
+    machine.apply(world.txn, e.Entry(world.index + 1, steady_ns, (item,), 0, steady_ns + 10**12))
+    assert backups.released_ns(world.txn, world.volume) == steady_ns - 1
 
 
 def test_a_session_is_closed_even_if_its_locks_are_damaged() -> None:
