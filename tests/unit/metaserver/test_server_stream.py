@@ -93,7 +93,7 @@ async def test_a_stale_attach_does_not_disturb_the_live_session(tmp_path, proces
         peer = await harness.peer(new_secret=(secret := b"s" * 32), process=7, search=2)
         ino, number = ino_of(await peer.create(b"open")), peer.attached.session
         late = meta_pb2.Attach(session=number, secret=secret) if resumes else meta_pb2.Attach(new_secret=secret)
-        late.volume, late.protocol, late.process, late.search = "vol", 1, process, search
+        late.volume, late.protocol, late.process, late.search = "vol", wire.PROTOCOL, process, search
         stranger, state = harness.stranger(), harness.server.leader_state
         last_contact_s = state.sessions.get(number).last_contact_s = state.sessions.get(number).last_contact_s - 1
         await stranger.send(meta_pb2.ClientFrame(attach=late))
