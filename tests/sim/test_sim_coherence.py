@@ -42,6 +42,7 @@ def test_random_runs_violate_no_coherence_guarantee(budget: Budget) -> None:
     for seed in budget.seeds(
         1798971725,  # a mount is refused quota that lies unused in its own pool
         1799061121,  # an append that fits into the last unit is refused, because the file's attributes are not cached
+        1799081493,  # a leased create lies in the future of a new leader, and is stored with an earlier time
     ):
         require_pass(f"--seed={seed}")
 

@@ -29,6 +29,7 @@ class _Call(NamedTuple):
     returned_s: float
     mtime_ns: int
     lag_s: float = 0.0  # the most that a look may lag
+    path: str = ""  # of a create
 
 
 @dataclass
@@ -68,14 +69,26 @@ class BusyTimes:
         for mount in mounts:
             await self._look(this, mount)
         await self._check_other_attributes(this, writers[0], cluster.other_mount(writers[0], self._rng))
+        await self._add_stored_times(this, mounts)
         if expiries == [mount.expiries for mount in mounts]:  # late changes have other times
             self._check(this)
 
     async def _create(self, this: _Round, mount: Mount) -> None:
         called_s = self._cluster.world.now
-        mtime_ns = await mount.call(_create, f"{this.directory}/{next(self._numbers)}")
+        path = f"{this.directory}/{next(self._numbers)}"
+        mtime_ns = await mount.call(_create, path)
         await mount.sync()
-        this.creates.append(_Call(mount.number, called_s, self._cluster.world.now, mtime_ns))
+        this.creates.append(_Call(mount.number, called_s, self._cluster.world.now, mtime_ns, path=path))
+
+    async def _add_stored_times(self, this: _Round, mounts: list[Mount]) -> None:
+        """Add the earlier time that a leased create gets if it lies in the leader's future (context.journal_time)."""
+        if {look.mtime_ns for look in this.looks} <= {create.mtime_ns for create in this.creates}:
+            return
+        for create in list(this.creates):
+            other = next(mount for mount in mounts if mount.number != create.mount)
+            stored = await other.call(AsyncVolume.lstat, create.path)
+            if stored.st_mtime_ns < create.mtime_ns:
+                this.creates.append(create._replace(mtime_ns=stored.st_mtime_ns))
 
     async def _write(self, this: _Round, mount: Mount) -> None:
         for _ in range(_CALLS // 2):
