@@ -29,9 +29,8 @@ from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.client.volume_url import parse_address
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.protos.framing import MAGIC, PROTOCOL, SERVER_FRAME_BYTES_MAX, Deframer, framed
 from keelfs.rpc.admin_client import AdminClient
 
 FILES_EACH: Final = 1000
@@ -97,7 +96,7 @@ class Client:
         self._socket = socket.create_connection((node.host, node.port))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._deframer, self._seq = Deframer(SERVER_FRAME_BYTES_MAX), 0
-        attach = pb.ClientFrame(attach=pb.Attach(volume="big", protocol=wire.PROTOCOL, client="bench"))
+        attach = pb.ClientFrame(attach=pb.Attach(volume="big", protocol=PROTOCOL, client="bench"))
         self._socket.sendall(MAGIC + framed(attach.SerializeToString()))
         while not (frames := self._receive()):
             pass

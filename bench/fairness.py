@@ -21,9 +21,8 @@ from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core.access import grant as grants
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, PING, framed
+from keelfs.protos.framing import MAGIC, PING, PROTOCOL, framed
 from keelfs.tls.certificates import make_missing
 
 VOLUME, FLOODER = "fairness", "flooder"
@@ -119,7 +118,7 @@ def _flood(flood: Flood, begun: Event) -> None:
 
 async def _stream(flood: Flood, begun: Event) -> None:
     host, _, port = flood.address.rpartition(":")
-    tls, attach = flood.tls.context().current(), pb.ClientFrame(attach=pb.Attach(volume=VOLUME, protocol=wire.PROTOCOL))
+    tls, attach = flood.tls.context().current(), pb.ClientFrame(attach=pb.Attach(volume=VOLUME, protocol=PROTOCOL))
     while True:
         reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
         writer.write(MAGIC + framed(attach.SerializeToString()))

@@ -17,9 +17,8 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from bench.programs import BenchError
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.protos.framing import MAGIC, PROTOCOL, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 _CRED = pb.Cred(skip_checks=True)  # as from a mount
 _REQUESTS_TAG = pb.ClientFrame.REQUESTS_FIELD_NUMBER << 3 | 2  # length-delimited
@@ -72,7 +71,7 @@ class Session(asyncio.Protocol):
         host, _, port = address.rpartition(":")
         transport, session = await asyncio.get_running_loop().create_connection(cls, host, int(port), ssl=tls)
         session._transport = transport  # noqa: SLF001
-        frame = pb.ClientFrame(attach=pb.Attach(volume=volume, client="bench", protocol=wire.PROTOCOL))
+        frame = pb.ClientFrame(attach=pb.Attach(volume=volume, client="bench", protocol=PROTOCOL))
         transport.write(MAGIC + framed(frame.SerializeToString()))
         session.root = (await session._attached).root  # noqa: SLF001
         return session

@@ -31,9 +31,8 @@ from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.client.volume_url import parse_address
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.protos.framing import MAGIC, PROTOCOL, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 SIZES: Final = (1, 3, 6)
 VOTERS: Final = 3
@@ -76,9 +75,7 @@ class Session:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = plan.client_tls.context().current().wrap_socket(plain)
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
-        attach = pb.Attach(
-            volume=VOLUME, subdir=subdir, protocol=wire.PROTOCOL, client="bench", acknowledges=True, any_node=True
-        )
+        attach = pb.Attach(volume=VOLUME, subdir=subdir, protocol=PROTOCOL, client="bench", acknowledges=True, any_node=True)
         self._socket.sendall(MAGIC + framed(pb.ClientFrame(attach=attach).SerializeToString()))
         while not (frames := self._receive()):
             pass

@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELFS1\n"
+PROTOCOL: Final = 2  # the version of the messages, which both ends state in Attach and Attached
 LENGTH_BYTES: Final = 4
 PING: Final = bytes(LENGTH_BYTES)
 CLIENT_FRAME_BYTES_MAX: Final = 8 << 20

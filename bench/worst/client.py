@@ -15,7 +15,7 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protocol import releases, wire
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.protos.framing import MAGIC, PROTOCOL, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 #: A request: the name of its operation, and the operation's fields.
 RequestSpec = tuple[str, dict[str, Any]]
@@ -42,7 +42,7 @@ class Session:
         self._frames: list[pb.ServerFrame] = []
         self._id = self.seq = 0
         self._socket.sendall(MAGIC)
-        self.send(attach=pb.Attach(protocol=wire.PROTOCOL, client="bench", **attach))
+        self.send(attach=pb.Attach(protocol=PROTOCOL, client="bench", **attach))
         self.attached = self._receive().attached
 
     def send(self, **frame: Any) -> None:

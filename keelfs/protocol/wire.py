@@ -66,7 +66,6 @@ DIGEST_BYTES: Final = 32
 DETAIL_CHARS_MAX: Final = 256  # the error message stored in a receipt
 #: A request up to this size goes into the log as it was received; see `without_padding`.
 VERBATIM_BYTES_MAX: Final = 128
-PROTOCOL: Final = 2
 
 
 def messages_of(carrier: Any) -> dict[str, Descriptor]:

@@ -31,6 +31,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 
 #: A session closes when no call has used it for a whole interval of this length.
 IDLE_S: Final = 5.0
@@ -198,7 +199,7 @@ class CallSessions:
 
     async def _open(self, key: _Key) -> CallSession | Ending:
         client = f"gRPC calls from {key.caller.address}"
-        attach = pb.Attach(volume=key.volume, subdir=key.directory, protocol=wire.PROTOCOL, client=client, stateless=True)
+        attach = pb.Attach(volume=key.volume, subdir=key.directory, protocol=PROTOCOL, client=client, stateless=True)
         try:
             if isinstance(streams := self._leadership.current(), Ending):
                 return streams

@@ -41,6 +41,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.attr_layout import STAMPED, VERSION_SHIFT, stamp
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.meta_pb2 import End
 from keelfs.protos.referral import PORTS
 
@@ -93,8 +94,8 @@ class Attachments:
         attach = frame.attach
         if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
             raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
-        if attach.protocol != wire.PROTOCOL:
-            detail = f"protocol {attach.protocol} is not supported; this server uses {wire.PROTOCOL}"
+        if attach.protocol != PROTOCOL:
+            detail = f"protocol {attach.protocol} is not supported; this server uses {PROTOCOL}"
             detail += ". Unmount, install the server's release of KeelFS, and mount again"
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
@@ -181,7 +182,7 @@ class Attachments:
         attached.leased_until = reads.leased_until(store, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
-        attached.protocol = wire.PROTOCOL
+        attached.protocol = PROTOCOL
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(store, volume.id, resources.cluster_id())
         attached.addresses.extend(resources.addresses())

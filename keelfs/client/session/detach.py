@@ -16,7 +16,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff
 from keelfs.client.session.dialer import Dialer, NotFound
-from keelfs.client.session.meta_stream import PROTOCOL, StreamEnd, StreamEnded, classify_disconnect
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, classify_disconnect
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import AFTER_LOSS
 from keelfs.client.session.session_files import SessionFile
@@ -25,6 +25,7 @@ from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import Address
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 
 _DETACH: Final = pb.ClientFrame(detach=True).SerializeToString()
 

@@ -21,9 +21,8 @@ from keelfs.client.session.tls import NO_TLS, TLS_ADVICE, ConnectionSecurity
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import FrameTooLong, NotOurs
+from keelfs.protos.framing import PROTOCOL, FrameTooLong, NotOurs
 
-PROTOCOL: Final = 2
 _TLS_ALERT: Final = b"\x15\x03"
 _EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 _TCP_INFO_RTT: Final = struct.Struct("68xI")  # tcpi_rtt of Linux, in microseconds

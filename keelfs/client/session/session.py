@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.errors import FsError, Refusal
-from keelfs.client.session.meta_stream import PROTOCOL
 from keelfs.core.declaration import Does, Retry
 from keelfs.core.operations import REQUESTS, requests_that
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.latency import Durations
 
 SECRET_BYTES: Final = 32

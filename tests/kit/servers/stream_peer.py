@@ -17,9 +17,10 @@ from keelfs.config import own_certificates
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.replica.replication import replication_for
 from keelfs.metaserver.server import Server
-from keelfs.protocol import releases, wire
+from keelfs.protocol import releases
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
+from keelfs.protos.framing import PROTOCOL
 from keelfs.tls.contexts import TlsFiles, contexts_of
 
 DEADLINE_S = 60.0
@@ -58,7 +59,7 @@ class Peer:
 
     async def attach(self, volume: str = "vol", **fields: Any) -> Peer:
         """Attach to a volume. Raises Disconnected if the server refuses."""
-        fields = {"protocol": wire.PROTOCOL, "client": "test"} | fields
+        fields = {"protocol": PROTOCOL, "client": "test"} | fields
         stream = await self._connected()
         self.attached = await asyncio.wait_for(stream.attach(meta_pb2.Attach(volume=volume, **fields)), DEADLINE_S)
         return self

@@ -22,9 +22,8 @@ import pytest
 
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_port_pair
-from keelfs.protocol import wire
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from keelfs.protos.framing import MAGIC, framed
+from keelfs.protos.framing import MAGIC, PROTOCOL, framed
 from keelfs.rpc import changes
 from keelfs.tls.certificates import describe
 from keelfs.tls.contexts import TlsFiles, client_context, pem_bytes
@@ -69,7 +68,7 @@ def held_open(cluster: Cluster, files: TlsFiles) -> Iterator[None]:
     leader, pem = cluster.place(cluster.leader()), pem_bytes(files)
     credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.cert)
     with connect(leader.listen, files) as connection, grpc.secure_channel(leader.admin, credentials) as channel:
-        attach = meta_pb2.Attach(protocol=wire.PROTOCOL, volume=VOLUME, client="thief")
+        attach = meta_pb2.Attach(protocol=PROTOCOL, volume=VOLUME, client="thief")
         connection.sendall(MAGIC + framed(meta_pb2.ClientFrame(attach=attach).SerializeToString()))
         assert connection.recv(1)
         feed = changelog_pb2_grpc.ChangelogStub(channel).Watch(changelog_pb2.WatchRequest(from_now=True), timeout=DEADLINE_S)

@@ -12,9 +12,8 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple
 
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, framed
+from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, PROTOCOL, Deframer, framed
 
 TTL_MS = 30_000
 ROOT = 2
@@ -110,7 +109,7 @@ class Stream(asyncio.Protocol):
             settings_json=SETTINGS,
             ttl_ms=service.ttl_ms,
             resumed=resumed,
-            protocol=wire.PROTOCOL,
+            protocol=PROTOCOL,
             volume_id=service.volume_id,
             addresses=service.addresses,
         )

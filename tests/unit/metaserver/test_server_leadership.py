@@ -14,6 +14,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.meta_pb2 import End
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import let_pass_async, until
@@ -27,7 +28,7 @@ Code = grpc.StatusCode
 async def refused_attach(harness, **attach):
     """Send an attach that must be refused, and return how its stream ends."""
     stranger = harness.stranger()
-    await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL, **attach)))
+    await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL, **attach)))
     return await stranger.ending()
 
 
@@ -196,7 +197,7 @@ async def test_a_pending_attach_is_refused_when_the_node_loses_leadership(tmp_pa
     async with cluster(tmp_path) as nodes:
         nodes.log.quorum = False
         stranger = nodes["n1"].stranger()
-        await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL)))
+        await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL)))
         await until(lambda: nodes.log.waiting)
         nodes.log.quorum = True
         nodes.log.lead("n2")
@@ -346,7 +347,7 @@ async def test_a_session_whose_open_was_cancelled_is_tracked_and_expires(tmp_pat
     async with cluster(tmp_path, wait_max_s=1.0, session_ttl_s=3.0) as nodes:
         leader_state = nodes.leader_state("n1")
         stranger = nodes["n1"].stranger()
-        await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL)))
+        await stranger.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL)))
         await until(lambda: len(leader_state.sessions))
         nodes.log.quorum = False
         opening = asyncio.ensure_future(leader_state.sessions.open(1, 2, "nobody waits"))

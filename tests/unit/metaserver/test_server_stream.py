@@ -10,6 +10,7 @@ import pytest
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.attr_layout import ATTR
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.meta_pb2 import End
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import let_pass_async, until
@@ -55,7 +56,7 @@ async def test_an_invalid_attach_is_refused_with_its_reason(tmp_path, fields, co
         first = await harness.peer()
         assert not (await first.create(b"file")).errno
         stranger = harness.stranger()
-        attach = meta_pb2.Attach(**({"volume": "vol", "protocol": wire.PROTOCOL} | fields))
+        attach = meta_pb2.Attach(**({"volume": "vol", "protocol": PROTOCOL} | fields))
         await stranger.send(meta_pb2.ClientFrame(attach=attach))
         ending = await stranger.ending()
         assert ending[:2] == (code, reason)
@@ -93,7 +94,7 @@ async def test_a_stale_attach_does_not_disturb_the_live_session(tmp_path, proces
         peer = await harness.peer(new_secret=(secret := b"s" * 32), process=7, search=2)
         ino, number = ino_of(await peer.create(b"open")), peer.attached.session
         late = meta_pb2.Attach(session=number, secret=secret) if resumes else meta_pb2.Attach(new_secret=secret)
-        late.volume, late.protocol, late.process, late.search = "vol", wire.PROTOCOL, process, search
+        late.volume, late.protocol, late.process, late.search = "vol", PROTOCOL, process, search
         stranger, state = harness.stranger(), harness.server.leader_state
         last_contact_s = state.sessions.get(number).last_contact_s = state.sessions.get(number).last_contact_s - 1
         await stranger.send(meta_pb2.ClientFrame(attach=late))
@@ -294,8 +295,8 @@ async def test_a_malformed_frame_closes_only_its_own_stream(tmp_path, attached):
     [
         meta_pb2.ClientFrame(),
         meta_pb2.ClientFrame(requests=[b""]),
-        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL), requests=[b""]),
-        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL, subdir=b"x" * 5000)),
+        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL), requests=[b""]),
+        meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL, subdir=b"x" * 5000)),
     ],
 )
 async def test_the_first_frame_must_be_an_attach_alone(tmp_path, frame):
@@ -308,7 +309,7 @@ async def test_the_first_frame_must_be_an_attach_alone(tmp_path, frame):
 async def test_a_second_attach_ends_the_stream(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
-        await peer.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=wire.PROTOCOL)))
+        await peer.send(meta_pb2.ClientFrame(attach=meta_pb2.Attach(volume="vol", protocol=PROTOCOL)))
         assert (await peer.ending())[:2] == (End.INVALID_ARGUMENT, "bad-frame")
 
 

@@ -14,6 +14,7 @@ from keelfs.core.snapshots.catalog import slot_of
 from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.session_limits import HELD_MAX
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
@@ -184,7 +185,7 @@ async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) ->
         assert leader_state.tables.open_files.count_of_session(peer.attached.session) == 1
         stranger = harness.stranger()
         await stranger.send(
-            pb.ClientFrame(attach=pb.Attach(volume="vol", protocol=wire.PROTOCOL, open_inodes=range(wire.OPEN_INODES_MAX + 1)))
+            pb.ClientFrame(attach=pb.Attach(volume="vol", protocol=PROTOCOL, open_inodes=range(wire.OPEN_INODES_MAX + 1)))
         )
         assert (await stranger.ending())[1] == "bad-frame"
 

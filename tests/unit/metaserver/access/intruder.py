@@ -11,6 +11,7 @@ from typing import Any
 
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 from tests.kit.servers.granted import Site
 from tests.kit.waiting import DEADLINE_S
 
@@ -82,7 +83,7 @@ async def intrude(site: Site, name: str, **attach: Any) -> AsyncIterator[Intrude
     try:
         intruder = Intruder(reader, writer)
         writer.write(b"KEELFS1\n")
-        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": wire.PROTOCOL} | attach))
+        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": PROTOCOL} | attach))
         await reader.readexactly(8)
         intruder.attached = (await intruder.receive()).attached
         yield intruder

@@ -21,10 +21,10 @@ from keelfs.metaserver.admin import gate, relay
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.mirror import forwarded_sessions, other_cluster
 from keelfs.metaserver.port import tunnel
-from keelfs.protocol import wire
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, link_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 from keelfs.protos.referral import RELAY
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_client
@@ -234,7 +234,7 @@ async def test_a_mirror_forwards_a_session_despite_a_fault_of_the_leaders_port(s
     assert other_cluster._DIRECT_S < forwarded_sessions._ATTACH_S / 3 / 2, "no time is left for a tunnel"
     monkeypatch.setattr(ClientStream, "connect", faulty_connect)
     monkeypatch.setattr(other_cluster, "open_channel", relay.open_channel)  # all admin ports answer
-    attach = pb.Attach(volume=site.volume, acknowledges=True, relayed=True, protocol=wire.PROTOCOL)
+    attach = pb.Attach(volume=site.volume, acknowledges=True, relayed=True, protocol=PROTOCOL)
     attach.on_behalf.identity, attach.on_behalf.address = "admin", "127.0.0.1"
     attach.on_behalf.grant_json = json.dumps({"name": "admin", "role": "mount", "volume": site.volume})
     async with contextlib.aclosing(other_cluster.OtherCluster(node.admin, node.server.config.tls)) as source:

@@ -13,10 +13,10 @@ import pytest
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.proxy import link
-from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.kit.servers.stream_peer import ino_of
@@ -268,7 +268,7 @@ async def test_a_failover_keeps_proxied_connections_and_caches_without_reattachi
         idle = await site.mount(first)
         raw, attach = (
             await RawConnection().connect(first),
-            pb.Attach(volume="other", protocol=wire.PROTOCOL, acknowledges=True, any_node=True),
+            pb.Attach(volume="other", protocol=PROTOCOL, acknowledges=True, any_node=True),
         )
         raw.send(attach=attach)
         attached = await raw.next("attached", greeted=False)  # this mount has not renewed yet, so it may have leases

@@ -13,8 +13,8 @@ from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_sessions, reattach_queue
 from keelfs.metaserver.proxy.reattach_queue import IDLE_SLOTS, RESERVE, SLOTS, ReattachQueue
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import PROTOCOL
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, patient, stat_root, state_at
@@ -43,7 +43,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
         await site.leader.harness.make_volume("other")
         proxy, successor = site.followers
         second, departing, first = await site.mount(proxy), await site.mount(proxy), await RawConnection().connect(proxy)
-        first.send(attach=(attach := pb.Attach(volume="other", protocol=wire.PROTOCOL, acknowledges=True, any_node=True)))
+        first.send(attach=(attach := pb.Attach(volume="other", protocol=PROTOCOL, acknowledges=True, any_node=True)))
         attached = await first.next("attached", greeted=False)
         first.send(renew=True)
         await asyncio.gather(second.renew(), departing.renew())
