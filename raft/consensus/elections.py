@@ -330,6 +330,9 @@ class Elections(Upstream):
 
     def disconnected(self, name: str) -> None:
         super().disconnected(name)
+        # Otherwise writes would stay blocked, or a stopping leader would wait, until the transfer's deadline.
+        if self.role == LEADER and name == self._transfer_to:
+            self._transfer_failed(f"node {name!r} disconnected before it took over")
         if self.role == LEADER or name != self.leader:
             return
         # The leader's process has probably exited. Start PreVote early, and stop refusing the PreVotes of others, so that

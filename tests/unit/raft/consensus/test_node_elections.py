@@ -485,6 +485,20 @@ def test_3_10_a_transfer_times_out_and_proposals_resume() -> None:
     assert lab.events.answers["transfer"] == 1
 
 
+def test_3_10_a_transfer_ends_at_once_when_its_target_disconnects() -> None:
+    lab = leading(1)
+    lab.node.transfer("n2", "transfer")
+    lab.node.disconnected("n3")
+    assert "transfer" not in lab.events.results
+    lab.node.disconnected("n2")
+    assert isinstance(lab.events.results["transfer"], Refused)
+    lab.node.connected("n3")
+    lab.node.propose(b"x", "write")
+    lab.flush()
+    lab.ack("n3")
+    assert lab.events.answers["write"] == 1
+
+
 def test_3_10_a_transfer_without_a_token_also_times_out() -> None:
     lab = leading(1)
     lab.node.transfer("n2", None)
