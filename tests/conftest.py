@@ -67,6 +67,17 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def deep_recursion() -> Iterator[None]:
+    """Pause garbage collection for a test that provokes a RecursionError in this process.
+
+    A collection at the recursion limit would make the finalizers of other tests' garbage fail, and this test with them.
+    """
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `-d` and `keelfs up` start the installed program instead of forking the zygote."""
     monkeypatch.setenv(REAL, "1")

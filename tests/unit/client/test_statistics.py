@@ -373,6 +373,7 @@ async def test_a_hanging_request_is_shown_once_and_again_when_it_ends(monkeypatc
     [b"\n", b"[]\n", b"[" * 50_000 + b"\n", b"x" * 70_000, question(filter=[0] * 9), question(filter=[(), "", 0, "", "x"])],
     ids=range(6),
 )
+@pytest.mark.usefixtures("deep_recursion")
 async def test_a_malformed_query_closes_only_its_own_connection(home: Path, malformed: bytes) -> None:
     meter = make_meter()
     async with endpoint.serving(home / "socket", statistics_of(meter)):

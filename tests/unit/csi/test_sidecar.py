@@ -262,6 +262,7 @@ async def test_a_pod_that_cannot_have_sidecars_is_refused_with_the_reason(api, c
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"request": {"uid": 1, "object": 1}}', b"[" * 10**5, b" " * (5 << 20)], ids=len)
+@pytest.mark.usefixtures("deep_recursion")
 async def test_a_malformed_admission_review_gets_status_400(api, body):
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(webhook.application(api, TEMPLATE))) as client:
         assert (await client.post("http://webhook/mutate", content=body)).status_code == 400

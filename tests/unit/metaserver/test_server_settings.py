@@ -65,6 +65,7 @@ def test_missing_volume_settings_get_their_defaults():
         ("x" * 70_000, "limit"),
     ],
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_invalid_settings_are_refused_with_a_reason(text, message):
     with pytest.raises(SettingsError, match=message):
         fill(text, "u1")

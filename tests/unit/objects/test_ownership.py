@@ -45,6 +45,7 @@ def test_only_the_volume_that_owns_the_objects_may_delete_them(store: ObjectStor
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"{}", b"\xff", b'{"cluster": 1}', b"[" * 20_000])
+@pytest.mark.usefixtures("deep_recursion")
 def test_an_unreadable_owner_record_prevents_all_deletions(store: ObjectStore, raw: bytes) -> None:
     store.put(ownership.record_key("docs"), [raw])
     with pytest.raises(ObjectStoreError, match="the owner of the objects is unknown"):

@@ -32,6 +32,7 @@ def test_doctor_reads_only_the_start_of_a_huge_address_file(tmp_path):
     assert len(scope._listen_address(tmp_path / "meta")) <= 1024
 
 
+@pytest.mark.usefixtures("deep_recursion")
 def test_doctor_ignores_a_bogus_server_with_malformed_settings(tmp_path, monkeypatch):
     (tmp_path / scope.node_settings.FILE_NAME).write_text("[" * 4000)
     mount = MountTableEntry(tmp_path / "mnt", "keel://127.0.0.1:1/vol")

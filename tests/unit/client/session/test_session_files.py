@@ -60,6 +60,7 @@ def test_a_session_from_another_boot_is_abandoned_only_on_the_same_machine(
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"session": 1}', "[" * 10_000])
+@pytest.mark.usefixtures("deep_recursion")
 def test_an_invalid_file_is_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / f"place-1{SUFFIX}").write_text(text)
     assert abandoned(tmp_path) == []

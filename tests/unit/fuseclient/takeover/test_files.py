@@ -109,6 +109,7 @@ def test_fetching_the_fuse_descriptor_refuses_other_descriptors_and_symlinks(tmp
         giving.join()
 
 
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_hostile_status_file_is_ignored(tmp_path: Path) -> None:
     write_status(tmp_path, status := HolderStatus(HolderState.SERVING, takeovers=2))
     assert read_status(tmp_path) == status

@@ -135,6 +135,7 @@ def test_an_overlong_token_is_not_hashed_whole() -> None:
     assert sum(len(call.args[0]) for call in hashlib_spy.sha256.call_args_list) <= TOKEN_BYTES_MAX + 1
 
 
+@pytest.mark.usefixtures("deep_recursion")
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
     certs, now = holder.certs, int(time.time())
     make_missing(tmp_path / "foreign", "team", (), ())
