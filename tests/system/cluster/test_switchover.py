@@ -38,8 +38,16 @@ def two_sites(home: Path) -> Iterator[tuple[Cluster, Cluster]]:
 
 
 def blocks(site: Cluster) -> set[tuple[Path, int]]:
-    """The blocks in a site's store, each with the time of its upload."""
-    return {(path, path.stat().st_mtime_ns) for path in site.objects() if "chunks" in path.parts}
+    """The blocks in a site's store, each with the time of its upload.
+
+    Unfinished uploads do not count. A switchover stops the mirror's copier, perhaps while it uploads a block that the command
+    copies too.
+    """
+    return {(path, path.stat().st_mtime_ns) for path in site.objects("[0-9]*") if "chunks" in path.parts}
+
+
+def names(stored: set[tuple[Path, int]]) -> set[str]:
+    return {path.name for path, _ in stored}
 
 
 def sums(top: Path) -> dict[Path, bytes]:
@@ -79,7 +87,7 @@ def test_a_failback_copies_only_missing_blocks_and_keeps_backups_working(home: P
         assert "[error" not in east.log("n1") + west.log("n1")
         assert not keelfs("watch", "--history", east.url).stderr, "the history is complete"
         assert before <= blocks(east)
-        assert len(blocks(east) - before) == len(DATA) // BLOCK
+        assert names(blocks(east) - before) == names(at_west) - names(before) != set()
         assert blocks(west) == at_west
         assert [site.log("n1").count("Admin.SaveImage") for site in (east, west)] == [1, 2], "for the creation and the restores"
         keelfs("backup", "verify", east.store)
