@@ -215,7 +215,7 @@ def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
     if ctx.aliases and ctx.resets.has_name(r.name):
-        return ctx.resets.look_up(ctx.aliases[r.name])
+        return ctx.resets.look_up(ctx.aliases[r.name], r.name)
     if ctx.aliases and r.name in ctx.aliases:  # this lookup only corrects the size of a file (open_inodes.py)
         return ctx.operations.attributes.getattr(ctx.aliases[r.name], None)
     # This caller's last lookup could not drop the former name of a moved directory. The kernel then retries once, and this
@@ -639,6 +639,8 @@ def _entry(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Repl
 
 def _looked_up(ctx: RouteContext, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
+        if ctx.aliases and ctx.resets.has_name(r.name):
+            ctx = ctx.uncacheable()  # a cached name would still open the file when it is no longer secret
         return _entry(ctx, unique, ino, r, attr)
     # The name no longer exists. If it stayed in the table, a later failed lookup would be answered with its old inode.
     ctx.dentries.remove(ino, r.name)

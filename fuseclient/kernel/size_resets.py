@@ -66,13 +66,20 @@ class SizeResets:
         self._files = notifier.files
         self._operations = operations
         self._resets: dict[int, _Reset] = {}
+        self._names: set[bytes] = set()  # of the running children, even after their SETATTR
 
     def has_name(self, name: bytes) -> bool:
-        return any(reset.name == name for reset in self._resets.values())
+        return name in self._names
 
-    def look_up(self, ino: int) -> Attr | Awaitable[Attr]:
-        """Answer the lookup of a reset's secret name."""
-        self._resets[ino].is_looked_up = True
+    def look_up(self, ino: int, name: bytes) -> Attr | Awaitable[Attr] | None:
+        """Answer the lookup of a reset's secret name. The kernel must not cache the answer.
+
+        The name ends with the SETATTR, because inotify then reports it to everyone who watches the mount's root.
+        """
+        reset = self._resets.get(ino)
+        if reset is None or reset.name != name:
+            return None
+        reset.is_looked_up = True
         self._notifier.void_answers(ino)  # with a smaller size, the child would wait for the READs' pages
         return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
 
@@ -127,6 +134,7 @@ class SizeResets:
         return reset
 
     async def _run(self, ino: int, reset: _Reset) -> None:
+        self._names.add(reset.name)
         try:
             await self._files.run_child(_PROGRAM, ino, reset.name)
         except (OSError, subprocess.SubprocessError) as failure:
@@ -134,5 +142,6 @@ class SizeResets:
             if self._resets.get(ino) is reset and not isinstance(failure, subprocess.TimeoutExpired):
                 self.impossible.add(ino)
         finally:
+            self._names.remove(reset.name)
             if self._resets.get(ino) is reset:
                 del self._resets[ino]

@@ -6,6 +6,7 @@ import ctypes
 import errno
 import itertools
 import os
+import select
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +16,11 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
-from tests.kit.waiting import let_pass, wait_for
+from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 RECORD = b"x" * 700
 ROTATIONS = 6
+IN_ATTRIB = 4
 APPENDERS = pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["uncached", "cached"])
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -133,3 +135,29 @@ def test_a_reader_of_a_busy_log_gets_no_zeros_when_another_mount_empties_it(
                 program.result()
     assert sum(0 in part for part in parts) == 0
     assert here.read_bytes() == there.read_bytes()
+
+
+@pytest.fixture
+def own_mount(cluster: Cluster) -> Iterator[Path]:
+    yield cluster.mount("own", traits=Trait.NONE)
+    cluster.unmount("own")
+
+
+@pytest.mark.full
+def test_the_secret_name_of_a_log_is_useless_once_inotify_has_reported_it(cluster: Cluster, own_mount: Path) -> None:
+    """Regression: whoever could watch the mount's root could open the log, even in a directory that was closed to them."""
+    (own_mount / "private").mkdir(0o700)
+    with (
+        open(own_mount / "private/log", "ab", buffering=0) as log,
+        open(_libc.inotify_init1(os.O_CLOEXEC), "rb", buffering=0) as events,
+    ):
+        assert _libc.inotify_add_watch(events.fileno(), bytes(own_mount), IN_ATTRIB) > 0
+        for _ in range(ROTATIONS):
+            log.write(RECORD * 20)
+            os.fsync(log)
+            os.truncate(cluster.mountpoint / "private/log", 0)
+            log.write(RECORD)
+            assert select.select([events], [], [], DEADLINE_S)[0]
+            name = events.read(4096)[16:].partition(b"\0")[0]  # it follows struct inotify_event
+            with pytest.raises(FileNotFoundError):
+                os.close(os.open(own_mount / name.decode(), os.O_RDONLY))
