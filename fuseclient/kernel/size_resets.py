@@ -9,6 +9,9 @@ READs wait for that *reset*, and from then on treat it as a truncation (own_cuts
 
 A write that has locked the inode may itself be waiting for a page of such a READ. The READ is then refused. The kernel retries
 a read-ahead, and otherwise the program gets EINTR.
+
+The child's lookup needs the lock of the mount's root. A rename or an unlink may hold that while it waits for the inode's lock.
+So whatever keeps the inode locked waits only DEFER_S for the lookup.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import secrets
 import subprocess
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from time import monotonic
 from typing import Final
 
 from keelfs.base.errors import FsError
@@ -28,7 +32,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.operations import FATTR_SIZE, Operations
 from keelfs.fuseclient.kernel import codec
-from keelfs.fuseclient.kernel.file_ends import POLL_S
+from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 
 #: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
@@ -108,8 +112,8 @@ class SizeResets:
         if ino in self._notifier.ends.old_sizes and ino not in self.impossible:
             size: int | None = await result_of(self._operations.io.size_for_writers(ino))  # behind a junction, it may wait
             if size is not None and offset + count > size:
-                reset = self._start(ino)
-                while self._resets.get(ino) is reset and not reset.is_looked_up:  # noqa: ASYNC110  # rare, and brief
+                reset, until_s = self._start(ino), monotonic() + DEFER_S
+                while self._resets.get(ino) is reset and not reset.is_looked_up and monotonic() < until_s:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         return count
 
@@ -118,9 +122,10 @@ class SizeResets:
 
         Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page.
         """
-        reset, blocked_polls = self._start(ino), 0
+        reset, blocked_polls, until_s = self._start(ino), 0, monotonic() + DEFER_S
         while self._resets.get(ino) is reset:
-            is_blocked = reset.is_looked_up and not has_write() and self._files.start_barrier(ino) is not None
+            is_due = reset.is_looked_up or monotonic() >= until_s
+            is_blocked = is_due and not has_write() and self._files.start_barrier(ino) is not None
             blocked_polls = blocked_polls + 1 if is_blocked else 0
             if blocked_polls > _BLOCKED_POLLS_MAX:
                 raise FsError(errno.EINTR)

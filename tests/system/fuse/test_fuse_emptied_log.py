@@ -7,9 +7,11 @@ import errno
 import itertools
 import os
 import select
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -161,3 +163,26 @@ def test_the_secret_name_of_a_log_is_useless_once_inotify_has_reported_it(cluste
             name = events.read(4096)[16:].partition(b"\0")[0]  # it follows struct inotify_event
             with pytest.raises(FileNotFoundError):
                 os.close(os.open(own_mount / name.decode(), os.O_RDONLY))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_read", [False, True], ids=["append", "read"])
+def test_an_emptied_log_in_the_root_can_be_renamed_during_an_append(cluster: Cluster, own_mount: Path, is_read: bool) -> None:
+    """Regression: the rename locked the root and waited for the append, which waited for a reset's lookup in the root.
+
+    With `is_read`, the append waits for the page of a READ, and that READ waits for the reset.
+    """
+    path = own_mount / f"renamed-{is_read}"
+    for _ in range(ROTATIONS):
+        path.write_bytes(RECORD * 2)
+        with open(path, "a+b", buffering=0) as log, ThreadPoolExecutor(3) as threads:
+            os.truncate(cluster.mountpoint / path.name, 0)
+            calls = [threads.submit(read_once, log.fileno(), 1000, 0)] if is_read else []
+            for call in (partial(log.write, RECORD), partial(path.rename, own_mount / "rotated")):
+                let_pass(0.003, "the last call takes its lock, which is faster than the start of the reset's process")
+                calls.append(threads.submit(call))
+            if wait(calls, DEADLINE_S).not_done:
+                subprocess.run(["umount", "-f", own_mount], check=False)  # releases the threads
+                pytest.fail("the calls wait for each other")
+            assert [call.result() for call in calls][-2] == len(RECORD)
+        assert (own_mount / "rotated").read_bytes() == RECORD
