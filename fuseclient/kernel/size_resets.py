@@ -9,6 +9,9 @@ READs wait for that *reset*, and from then on treat it as a truncation (own_cuts
 
 A write that has locked the inode may itself be waiting for a page of such a READ. The READ is then refused. The kernel retries
 a read-ahead, and otherwise the program gets EINTR.
+
+The child's lookup needs the lock of the mount's root. A rename or an unlink may hold that while it waits for the inode's lock.
+So whatever keeps the inode locked waits only DEFER_S for the lookup.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import secrets
 import subprocess
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from time import monotonic
 from typing import Final
 
 from keelfs.base.errors import FsError
@@ -28,7 +32,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.operations import FATTR_SIZE, Operations
 from keelfs.fuseclient.kernel import codec
-from keelfs.fuseclient.kernel.file_ends import POLL_S
+from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 
 #: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
@@ -66,13 +70,20 @@ class SizeResets:
         self._files = notifier.files
         self._operations = operations
         self._resets: dict[int, _Reset] = {}
+        self._names: set[bytes] = set()  # of the running children, even after their SETATTR
 
     def has_name(self, name: bytes) -> bool:
-        return any(reset.name == name for reset in self._resets.values())
+        return name in self._names
 
-    def look_up(self, ino: int) -> Attr | Awaitable[Attr]:
-        """Answer the lookup of a reset's secret name."""
-        self._resets[ino].is_looked_up = True
+    def look_up(self, ino: int, name: bytes) -> Attr | Awaitable[Attr] | None:
+        """Answer the lookup of a reset's secret name. The kernel must not cache the answer.
+
+        The name ends with the SETATTR, because inotify then reports it to everyone who watches the mount's root.
+        """
+        reset = self._resets.get(ino)
+        if reset is None or reset.name != name:
+            return None
+        reset.is_looked_up = True
         self._notifier.void_answers(ino)  # with a smaller size, the child would wait for the READs' pages
         return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
 
@@ -101,8 +112,8 @@ class SizeResets:
         if ino in self._notifier.ends.old_sizes and ino not in self.impossible:
             size: int | None = await result_of(self._operations.io.size_for_writers(ino))  # behind a junction, it may wait
             if size is not None and offset + count > size:
-                reset = self._start(ino)
-                while self._resets.get(ino) is reset and not reset.is_looked_up:  # noqa: ASYNC110  # rare, and brief
+                reset, until_s = self._start(ino), monotonic() + DEFER_S
+                while self._resets.get(ino) is reset and not reset.is_looked_up and monotonic() < until_s:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         return count
 
@@ -111,9 +122,10 @@ class SizeResets:
 
         Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page.
         """
-        reset, blocked_polls = self._start(ino), 0
+        reset, blocked_polls, until_s = self._start(ino), 0, monotonic() + DEFER_S
         while self._resets.get(ino) is reset:
-            is_blocked = reset.is_looked_up and not has_write() and self._files.start_barrier(ino) is not None
+            is_due = reset.is_looked_up or monotonic() >= until_s
+            is_blocked = is_due and not has_write() and self._files.start_barrier(ino) is not None
             blocked_polls = blocked_polls + 1 if is_blocked else 0
             if blocked_polls > _BLOCKED_POLLS_MAX:
                 raise FsError(errno.EINTR)
@@ -127,6 +139,7 @@ class SizeResets:
         return reset
 
     async def _run(self, ino: int, reset: _Reset) -> None:
+        self._names.add(reset.name)
         try:
             await self._files.run_child(_PROGRAM, ino, reset.name)
         except (OSError, subprocess.SubprocessError) as failure:
@@ -134,5 +147,6 @@ class SizeResets:
             if self._resets.get(ino) is reset and not isinstance(failure, subprocess.TimeoutExpired):
                 self.impossible.add(ino)
         finally:
+            self._names.remove(reset.name)
             if self._resets.get(ino) is reset:
                 del self._resets[ino]

@@ -6,19 +6,23 @@ import ctypes
 import errno
 import itertools
 import os
+import select
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
-from tests.kit.waiting import let_pass, wait_for
+from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 RECORD = b"x" * 700
 ROTATIONS = 6
+IN_ATTRIB = 4
 APPENDERS = pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["uncached", "cached"])
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -133,3 +137,52 @@ def test_a_reader_of_a_busy_log_gets_no_zeros_when_another_mount_empties_it(
                 program.result()
     assert sum(0 in part for part in parts) == 0
     assert here.read_bytes() == there.read_bytes()
+
+
+@pytest.fixture
+def own_mount(cluster: Cluster) -> Iterator[Path]:
+    yield cluster.mount("own", traits=Trait.NONE)
+    cluster.unmount("own")
+
+
+@pytest.mark.full
+def test_the_secret_name_of_a_log_is_useless_once_inotify_has_reported_it(cluster: Cluster, own_mount: Path) -> None:
+    """Regression: whoever could watch the mount's root could open the log, even in a directory that was closed to them."""
+    (own_mount / "private").mkdir(0o700)
+    with (
+        open(own_mount / "private/log", "ab", buffering=0) as log,
+        open(_libc.inotify_init1(os.O_CLOEXEC), "rb", buffering=0) as events,
+    ):
+        assert _libc.inotify_add_watch(events.fileno(), bytes(own_mount), IN_ATTRIB) > 0
+        for _ in range(ROTATIONS):
+            log.write(RECORD * 20)
+            os.fsync(log)
+            os.truncate(cluster.mountpoint / "private/log", 0)
+            log.write(RECORD)
+            assert select.select([events], [], [], DEADLINE_S)[0]
+            name = events.read(4096)[16:].partition(b"\0")[0]  # it follows struct inotify_event
+            with pytest.raises(FileNotFoundError):
+                os.close(os.open(own_mount / name.decode(), os.O_RDONLY))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_read", [False, True], ids=["append", "read"])
+def test_an_emptied_log_in_the_root_can_be_renamed_during_an_append(cluster: Cluster, own_mount: Path, is_read: bool) -> None:
+    """Regression: the rename locked the root and waited for the append, which waited for a reset's lookup in the root.
+
+    With `is_read`, the append waits for the page of a READ, and that READ waits for the reset.
+    """
+    path = own_mount / f"renamed-{is_read}"
+    for _ in range(ROTATIONS):
+        path.write_bytes(RECORD * 2)
+        with open(path, "a+b", buffering=0) as log, ThreadPoolExecutor(3) as threads:
+            os.truncate(cluster.mountpoint / path.name, 0)
+            calls = [threads.submit(read_once, log.fileno(), 1000, 0)] if is_read else []
+            for call in (partial(log.write, RECORD), partial(path.rename, own_mount / "rotated")):
+                let_pass(0.003, "the last call takes its lock, which is faster than the start of the reset's process")
+                calls.append(threads.submit(call))
+            if wait(calls, DEADLINE_S).not_done:
+                subprocess.run(["umount", "-f", own_mount], check=False)  # releases the threads
+                pytest.fail("the calls wait for each other")
+            assert [call.result() for call in calls][-2] == len(RECORD)
+        assert (own_mount / "rotated").read_bytes() == RECORD
