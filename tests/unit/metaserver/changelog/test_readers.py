@@ -22,7 +22,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import watch as command
 from keelfs.core import entry as ops
 from keelfs.core import reads
-from keelfs.core.cluster import formats, history, moves
+from keelfs.core.cluster import history, moves
 from keelfs.core.entry import RENAME_EXCHANGE, ROOT
 from keelfs.core.model import Limits
 from keelfs.core.tree import trash
@@ -854,7 +854,6 @@ async def test_a_recent_cursor_does_not_depend_on_the_oldest_records(tmp_path, m
 
 
 async def test_a_mirrors_records_from_the_previous_release_hide_no_later_ones(tmp_path, monkeypatch):
-    monkeypatch.setattr(formats, "NEWEST", 9)
     async with sites(tmp_path, "west") as (east, west):
         cursor = (await read(west, from_now=True)).cursor
         with monkeypatch.context() as old_release:
