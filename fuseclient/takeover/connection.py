@@ -87,8 +87,10 @@ class FuseConnection:
         self.saved = load_saved(directory)
         with open(os.open(directory / REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
             os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
-            # A page fault fails in a process that is being killed, and the kernel then fails the request that it is copying.
-            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
+        # A page fault fails in a process that is being killed, and the kernel then fails the request that it is copying. So
+        # write to each page now. MAP_POPULATE would leave the pages of a file on a disk write-protected.
+        self.buffer[:: mmap.PAGESIZE] = self.buffer[:: mmap.PAGESIZE]
         if self.saved is not None:
             # The earlier worker may have died between saving the reply to INIT and sending it. A duplicate is harmless.
             self._write(bytes.fromhex(self.saved.reply))
