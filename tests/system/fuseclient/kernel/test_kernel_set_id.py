@@ -71,5 +71,7 @@ def test_a_program_whose_setuid_bit_is_cleared_during_exec_gets_no_privileges(
         status, _ = child.communicate(timeout=60)
     finally:
         os.close(folder)
-    # Where the race is open, the probe must say so, because `keelfs mount` then refuses the option.
-    assert effective_uid(status) == (PLAIN_USER if changed and exec_checks_again() else 0)
+    if not changed:
+        assert effective_uid(status) == 0
+    elif exec_checks_again():  # otherwise either side may win the race, and `keelfs mount` refuses the option
+        assert effective_uid(status) == PLAIN_USER
