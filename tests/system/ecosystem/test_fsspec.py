@@ -389,6 +389,7 @@ def test_safe_open_reads_the_tensors_that_safetensors_wrote(keel, top, here):
     ],
     ids=range(7),
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_tensor_that_cannot_be_read_is_refused(keel, top, header):
     keel.pipe(f"{top}/model", struct.pack("<Q", len(header)) + header + bytes(4))
     with pytest.raises(ValueError, match="/model"), safe_open(f"keel://{top}/model", "numpy") as model:
