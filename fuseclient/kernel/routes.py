@@ -639,9 +639,8 @@ def _entry(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Repl
 
 def _looked_up(ctx: RouteContext, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
-        if ctx.aliases and ctx.resets.has_name(r.name):
-            ctx = ctx.uncacheable()  # a cached name would still open the file when it is no longer secret
-        return _entry(ctx, unique, ino, r, attr)
+        # If the kernel cached a reset's name, that would still open the file when it is no longer secret.
+        return _entry(ctx.uncacheable() if ctx.aliases and ctx.resets.has_name(r.name) else ctx, unique, ino, r, attr)
     # The name no longer exists. If it stayed in the table, a later failed lookup would be answered with its old inode.
     ctx.dentries.remove(ino, r.name)
     return ctx.replies.absent(unique)
