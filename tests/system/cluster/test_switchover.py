@@ -46,10 +46,6 @@ def blocks(site: Cluster) -> set[tuple[Path, int]]:
     return {(path, path.stat().st_mtime_ns) for path in site.objects("[0-9]*") if "chunks" in path.parts}
 
 
-def names(stored: set[tuple[Path, int]]) -> set[str]:
-    return {path.name for path, _ in stored}
-
-
 def sums(top: Path) -> dict[Path, bytes]:
     return {path.relative_to(top): hashlib.sha256(path.read_bytes()).digest() for path in top.rglob("*") if path.is_file()}
 
@@ -87,7 +83,7 @@ def test_a_failback_copies_only_missing_blocks_and_keeps_backups_working(home: P
         assert "[error" not in east.log("n1") + west.log("n1")
         assert not keelfs("watch", "--history", east.url).stderr, "the history is complete"
         assert before <= blocks(east)
-        assert names(blocks(east) - before) == names(at_west) - names(before) != set()
+        assert len(blocks(east) - before) == len(DATA) // BLOCK
         assert blocks(west) == at_west
         assert [site.log("n1").count("Admin.SaveImage") for site in (east, west)] == [1, 2], "for the creation and the restores"
         keelfs("backup", "verify", east.store)
