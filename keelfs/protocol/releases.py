@@ -13,10 +13,11 @@ import grpc
 from keelfs.protocol.grpc_errors import trailers_of
 
 GUIDE: Final = "see 'From 0.4.0' in docs/operations/upgrade.md"
-AGENT: Final = "keelfs-protocol/2"
+_NAME, _NUMBER = "keelfs-protocol", "2"
+AGENT: Final = f"{_NAME}/{_NUMBER}"
 #: The option of a channel, and the trailer of a server's answer to an unknown method.
 OPTION: Final = ("grpc.primary_user_agent", AGENT)
-TRAILER: Final = ("keelfs-protocol", "2")
+TRAILER: Final = (_NAME, _NUMBER)
 PROBE: Final = "/keelfs.Protocol/Probe"
 NO_METHOD: Final = "this server has no such method"
 OLD_SERVER: Final = f"runs KeelFS 0.4.0, which does not work with this release; upgrade its cluster ({GUIDE})"
@@ -25,4 +26,4 @@ OLD_CALLER: Final = f"KeelFS 0.4.0 does not work with this cluster's release; up
 
 def is_old_server(error: grpc.RpcError) -> bool:
     """Whether the answer to PROBE comes from 0.4.0."""
-    return error.details() == NO_METHOD and TRAILER[0] not in trailers_of(error)
+    return error.details() == NO_METHOD and _NAME not in trailers_of(error)
