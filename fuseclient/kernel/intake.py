@@ -78,8 +78,10 @@ def _next_request(fd: int) -> tuple[bytes, int]:
         buffer = buffers.allocate_bytes(BUFFER_BYTES)
         poller = select.poll()
         poller.register(fd, select.POLLIN)
-        poller.poll(_WAIT_MS)
         with buffer.getbuffer() as view:
+            # A page fault fails in a process that is being killed. The kernel would fail the request instead of resending it.
+            buffers.prefault(view)
+            poller.poll(_WAIT_MS)
             size = os.readv(fd, [view])
         return buffer.getvalue(), size
     return b"", 0

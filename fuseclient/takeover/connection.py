@@ -88,9 +88,7 @@ class FuseConnection:
         with open(os.open(directory / REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
             os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
-        # A page fault fails in a process that is being killed, and the kernel then fails the request that it is copying. So
-        # write to each page now. MAP_POPULATE would leave the pages of a file on a disk write-protected.
-        self.buffer[:: mmap.PAGESIZE] = self.buffer[:: mmap.PAGESIZE]
+        self._device = io.FileIO(fd, closefd=False)
         if self.saved is not None:
             # The earlier worker may have died between saving the reply to INIT and sending it. A duplicate is harmless.
             self._write(bytes.fromhex(self.saved.reply))
@@ -148,6 +146,13 @@ class FuseConnection:
             return error.errno == errno.EINVAL
         return True
 
+    def read_request(self) -> int | None:
+        """Read a request into `buffer`, and return its size, or None if none is waiting. Raises OSError."""
+        # A page fault fails in a process that is being killed, and the kernel then fails the request that it is copying. So
+        # write to each page first. Once is not enough, because each write-back to a disk protects the pages again.
+        self.buffer[:: mmap.PAGESIZE] = self.buffer[:: mmap.PAGESIZE]
+        return self._device.readinto(self.buffer)
+
     def erase_write(self, unique: int) -> None:
         """Remove a WRITE that is answered or recorded from the buffer, which is a file. The volume may be encrypted."""
         header = self._header
@@ -163,7 +168,7 @@ class FuseConnection:
     def _read(self) -> bytes:
         os.set_blocking(self.fd, False)
         try:
-            return self.buffer[: io.FileIO(self.fd, closefd=False).readinto(self.buffer) or 0]
+            return self.buffer[: self.read_request() or 0]
         except OSError:
             # The mount is gone. The worker still starts, so that it stores the changes in the takeover records, and its driver
             # then exits at once.

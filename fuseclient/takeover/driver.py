@@ -68,6 +68,7 @@ class RecordingDriver(KernelDriver):
         if not self._resends:
             # This kernel cannot resend. Read into shared memory, so that a successor can find the last request.
             self._read_into(connection.buffer)
+            self._read = connection.read_request
             # Use no threads, because a successor could not find a request or an answer that one of them was handling.
             self._senders = None
         self._connection = connection

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import io
+import mmap
 from collections.abc import Sequence
 from typing import Final
 
@@ -20,6 +21,7 @@ LARGE_BYTES: Final = 128 << 10
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _MMAP_THRESHOLD_MAX: Final = 32 << 20
 _INT_MAX: Final = 2**31 - 1
+_MADV_POPULATE_WRITE: Final = 23  # madvise(2)
 
 _PyBuffer: Final = ctypes.c_void_p * 16  # has room for a Py_buffer, whose first field is the address
 _new_bytearray: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
@@ -32,6 +34,7 @@ _get_buffer: Final = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, _PyBuffer
     ("PyObject_GetBuffer", ctypes.pythonapi)
 )
 _release_buffer: Final = ctypes.PYFUNCTYPE(None, _PyBuffer)(("PyBuffer_Release", ctypes.pythonapi))
+_madvise: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)(("madvise", ctypes.CDLL(None)))
 
 
 def allocate(size: int) -> memoryview:
@@ -42,6 +45,13 @@ def allocate(size: int) -> memoryview:
 def allocate_bytes(size: int) -> io.BytesIO:
     """Like `allocate`, but for building `bytes`. Fill and release its `getbuffer()`; `getvalue()` then does not copy."""
     return io.BytesIO(_new_bytes(None, size))
+
+
+def prefault(view: memoryview) -> None:
+    """Map a byte view's pages, so that writing to it causes no page fault. Does nothing before Linux 5.14."""
+    address = _address(view)
+    into_page = address % mmap.PAGESIZE
+    _madvise(address - into_page, into_page + len(view), _MADV_POPULATE_WRITE)
 
 
 def copy(target: memoryview, source: memoryview) -> None:

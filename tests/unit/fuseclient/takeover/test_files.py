@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import resource
 import signal
 import socket
 import threading
@@ -18,9 +17,7 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.sidecar import mounter
-from keelfs.fuseclient.kernel.protocol import IN_HEADER, Opcode
 from keelfs.fuseclient.takeover import descriptors, kinds, slots
-from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.holder import Holder, HolderPlan
 from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
 from keelfs.fuseclient.takeover.slots import DamagedRecords, Slots
@@ -158,18 +155,3 @@ def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path
         holder._wait(0)
         mounter._send_fd_if_requested(spare, 0, 0)
         assert time.monotonic() - began_s >= descriptors.ACCEPT_PAUSE_S
-
-
-def test_the_kernel_can_copy_a_request_into_the_shared_buffer_without_page_faults(home: Path) -> None:
-    """Regression: with the state directory on a disk, a write got EIO if the worker was killed while it read the request."""
-
-    def count_faults() -> int:
-        kernel, device = socket.socketpair()
-        with kernel, device, open("/dev/zero", "rb", buffering=0) as zeros:
-            kernel.send(IN_HEADER.pack(IN_HEADER.size, Opcode.INIT, 2, 0, 0, 0, 0, 0))
-            with FuseConnection(home, device.fileno()).buffer as buffer:
-                before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
-                zeros.readinto(buffer)
-                return resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before
-
-    assert any(count_faults() == 0 for _ in range(20))  # another program's `sync` protects the pages again
