@@ -35,6 +35,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.processes import THREAD
 from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
+from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import MeterLane, RequestMeter
@@ -495,7 +496,8 @@ class KernelDriver:
             ctx.cuts.forget((ino,))
         if end >= self._old_sizes.get(ino, 0) or ino in ctx.resets.impossible or self._notifier.ends.is_deferred(ino):
             return None
-        if ctx.operations.io.size_for_writers(ino) is None:
+        # Join a reset even if the last writer has gone. During a round, the reset's lookup could not be voided.
+        if ctx.operations.io.size_for_writers(ino) is None and not ctx.resets.is_under_way(ino):
             return None
         return ctx.resets.hold_read(
             ino, lambda: any(pending.ino == ino and pending.route.opcode == Opcode.WRITE for pending in self._pending.values())
@@ -552,9 +554,8 @@ class KernelDriver:
         # Record what this reply lets the kernel cache. Otherwise the next invalidation would be omitted as redundant.
         if (described := INODES_IN_REPLY.get(route.encode)) is not None:
             self._invalid.note_answer(pid, described(value), is_change=route.opcode not in _REPEATABLE)
-            if ino in self._old_sizes and route.opcode in (Opcode.GETATTR, Opcode.STATX):
-                is_read = any(each.ino == ino and each.route.opcode == Opcode.READ for each in self._pending.values())
-                self._ctx.resets.void_smaller_size(value, is_read=is_read)
+            if self._old_sizes and route.opcode in _REPEATABLE:
+                self._void_smaller_sizes([item.attr for item in value] if route.opcode == Opcode.READDIRPLUS else [value])
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
             self._invalid.note_cache_fill(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
@@ -574,6 +575,12 @@ class KernelDriver:
                 route.undo(self._ctx, ino, value)
             if not _is_withdrawn(failure):
                 raise
+
+    def _void_smaller_sizes(self, attrs: Iterable[Attr | None]) -> None:
+        for attr in attrs:
+            if attr is not None and attr.ino in self._old_sizes:
+                is_read = any(each.ino == attr.ino and each.route.opcode == Opcode.READ for each in self._pending.values())
+                self._ctx.resets.void_smaller_size(attr, is_read=is_read)
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
         """Answer a request whose operation has failed."""

@@ -32,7 +32,7 @@ from keelfs.fuseclient.kernel.page_drops import PageDrops
 from keelfs.fuseclient.kernel.replies import inval_entry, store
 
 _UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))[:1]
-_LOOKUP_TIMEOUT_S: Final = 10.0
+CHILD_TIMEOUT_S: Final = 10.0
 #: Looks up the path on its standard input, and prints the size that the kernel has cached: statx(2) with AT_FDCWD,
 #: AT_STATX_DONT_SYNC and STATX_SIZE.
 _LOOKUP_PROGRAM: Final = """
@@ -102,7 +102,7 @@ class OpenInodes:
         self.aliases[name] = ino
         try:
             return await asyncio.to_thread(
-                subprocess.check_output, command, input=path, stderr=subprocess.DEVNULL, timeout=_LOOKUP_TIMEOUT_S
+                subprocess.check_output, command, input=path, stderr=subprocess.DEVNULL, timeout=CHILD_TIMEOUT_S
             )
         finally:
             del self.aliases[name]

@@ -34,11 +34,19 @@ from keelfs.client.operations import FATTR_SIZE, Operations
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S
 from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.open_inodes import CHILD_TIMEOUT_S
 
 #: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
 _MARK: Final = (7, 618_033_988)
 #: The modification time is the child's process ID, which the kernel may not show to a pod's mount.
-_PROGRAM: Final = f"import os, sys; os.utime(sys.stdin.buffer.read(), ns=({_MARK[0] * 10**9 + _MARK[1]}, os.getpid()))"
+_PROGRAM: Final = f"""
+import os, sys
+try:
+    os.utime(sys.stdin.buffer.read(), ns=({_MARK[0] * 10**9 + _MARK[1]}, os.getpid()))
+except OSError as error:
+    sys.exit(error.errno)
+"""
+_TRANSIENT_ERRNOS: Final = frozenset((errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EIO))
 #: Stands for a handle that cannot read. Attributes for a reader may wait for a page drop, which the READs of a reset block.
 _FOR_A_WRITER: Final = os.O_WRONLY
 _BLOCKED_POLLS_MAX: Final = 20  # the kernel does not say whether the lock's holder waits for a page or for a CPU
@@ -54,10 +62,19 @@ def sets_size(r: codec.SetAttr) -> bool:
     return bool(r.valid & FATTR_SIZE) or is_reset(r)
 
 
+def _is_transient(failure: OSError | subprocess.SubprocessError) -> bool:
+    """Whether another child may succeed where one has failed."""
+    if isinstance(failure, subprocess.CalledProcessError):
+        return failure.returncode < 0 or failure.returncode in _TRANSIENT_ERRNOS  # a signal, or the errno of utime(2)
+    return not isinstance(failure, OSError) or failure.errno in _TRANSIENT_ERRNOS
+
+
 @dataclass(slots=True)
 class _Reset:
+    deadline_s: float
     name: bytes = field(default_factory=lambda: secrets.token_hex(16).encode())
     is_looked_up: bool = False
+    has_failed: bool = False
     child: asyncio.Task[None] = field(init=False)
 
 
@@ -74,6 +91,9 @@ class SizeResets:
 
     def has_name(self, name: bytes) -> bool:
         return name in self._names
+
+    def is_under_way(self, ino: int) -> bool:
+        return ino in self._resets
 
     def look_up(self, ino: int, name: bytes) -> Attr | Awaitable[Attr] | None:
         """Answer the lookup of a reset's secret name. The kernel must not cache the answer.
@@ -92,10 +112,10 @@ class SizeResets:
         return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
 
     def void_smaller_size(self, attr: Attr, *, is_read: bool) -> None:
-        """Make the kernel ignore a smaller size in the answer to a GETATTR, if a READ is or may soon be waiting for a reset.
+        """Make the kernel ignore a smaller size in an answer, if a READ is or may soon be waiting for a reset.
 
         The caller would wait for the READ's page, and then clear it from that size on, although the file has grown meanwhile
-        (truncate_pagecache in fuse_change_attributes).
+        (truncate_pagecache in fuse_change_attributes). The caller of a LOOKUP may also have locked the mount's root.
         """
         ino = attr.ino
         if size_of(attr) >= self._notifier.ends.old_sizes.get(ino, 0) or ino in self.impossible:
@@ -118,23 +138,26 @@ class SizeResets:
         return count
 
     async def hold_read(self, ino: int, has_write: Callable[[], bool]) -> None:
-        """Wait until a reset's SETATTR has arrived, or the reset has failed.
+        """Wait until a reset's SETATTR has arrived, or the reset has proved impossible.
 
-        Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page.
+        Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page. Also
+        raises it if this reset has failed or is overdue: a child that waits for that page cannot be killed.
         """
         reset, blocked_polls, until_s = self._start(ino), 0, monotonic() + DEFER_S
         while self._resets.get(ino) is reset:
             is_due = reset.is_looked_up or monotonic() >= until_s
             is_blocked = is_due and not has_write() and self._files.start_barrier(ino) is not None
             blocked_polls = blocked_polls + 1 if is_blocked else 0
-            if blocked_polls > _BLOCKED_POLLS_MAX:
+            if blocked_polls > _BLOCKED_POLLS_MAX or monotonic() >= reset.deadline_s:
                 raise FsError(errno.EINTR)
             await asyncio.sleep(POLL_S)
+        if reset.has_failed and ino not in self.impossible:
+            raise FsError(errno.EINTR)
 
     def _start(self, ino: int) -> _Reset:
         """Start a reset, unless one is under way."""
         if (reset := self._resets.get(ino)) is None:
-            reset = self._resets[ino] = _Reset()
+            reset = self._resets[ino] = _Reset(monotonic() + CHILD_TIMEOUT_S)
             reset.child = asyncio.create_task(self._run(ino, reset))
         return reset
 
@@ -144,7 +167,8 @@ class SizeResets:
             await self._files.run_child(_PROGRAM, ino, reset.name)
         except (OSError, subprocess.SubprocessError) as failure:
             log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
-            if self._resets.get(ino) is reset and not isinstance(failure, subprocess.TimeoutExpired):
+            reset.has_failed = self._resets.get(ino) is reset
+            if reset.has_failed and not _is_transient(failure):
                 self.impossible.add(ino)
         finally:
             self._names.remove(reset.name)

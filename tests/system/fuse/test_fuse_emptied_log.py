@@ -10,12 +10,14 @@ import select
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from keelfs.fuseclient.kernel.open_inodes import CHILD_TIMEOUT_S
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
@@ -145,6 +147,12 @@ def own_mount(cluster: Cluster) -> Iterator[Path]:
     cluster.unmount("own")
 
 
+def require_no_deadlock(calls: list[Future[Any]], mountpoint: Path) -> None:
+    if wait(calls, CHILD_TIMEOUT_S - 1).not_done:  # the timeout would end the deadlock with EINTR
+        subprocess.run(["umount", "-f", mountpoint], check=False)  # releases the threads
+        pytest.fail("the calls wait for each other")
+
+
 @pytest.mark.full
 def test_the_secret_name_of_a_log_is_useless_once_inotify_has_reported_it(cluster: Cluster, own_mount: Path) -> None:
     """Regression: whoever could watch the mount's root could open the log, even in a directory that was closed to them."""
@@ -181,8 +189,35 @@ def test_an_emptied_log_in_the_root_can_be_renamed_during_an_append(cluster: Clu
             for call in (partial(log.write, RECORD), partial(path.rename, own_mount / "rotated")):
                 let_pass(0.003, "the last call takes its lock, which is faster than the start of the reset's process")
                 calls.append(threads.submit(call))
-            if wait(calls, DEADLINE_S).not_done:
-                subprocess.run(["umount", "-f", own_mount], check=False)  # releases the threads
-                pytest.fail("the calls wait for each other")
+            require_no_deadlock(calls, own_mount)
             assert [call.result() for call in calls][-2] == len(RECORD)
         assert (own_mount / "rotated").read_bytes() == RECORD
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("event", ["replace", "close"])
+def test_a_read_of_an_emptied_log_ends_if_the_log_is_replaced_or_closed(cluster: Cluster, own_mount: Path, event: str) -> None:
+    """Regression: a lookup gave the kernel the smaller size, and waited for the page of a READ that waited for a reset.
+
+    That was the lookup of a rename, which had locked the root. After the writer's close, it was the reset's own lookup.
+    """
+    path, new = own_mount / f"log-{event}", own_mount / "new"
+    for attempt in range(200):
+        path.write_bytes(RECORD * 40)
+        new.write_bytes(RECORD)
+        with open(path, "ab", buffering=0) as log, open(path, "rb", buffering=0) as reader, ThreadPoolExecutor(2) as threads:
+            os.fsync(log)
+            os.fstat(reader.fileno())
+            os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_RANDOM)  # each read sends its own READ
+            os.truncate(cluster.mountpoint / path.name, 0)
+            let_pass(0.02 * (attempt % 2), "the page drop ends")
+            calls: list[Future[Any]] = [threads.submit(read_once, reader.fileno(), 1000, 0)]
+            let_pass(0.001 * (1 + attempt % 5), "the READ starts a reset")
+            if event == "replace":
+                calls.append(threads.submit(new.rename, path))
+            else:
+                log.close()
+                let_pass(0.001, "the RELEASE arrives")
+                calls.append(threads.submit(read_once, reader.fileno(), 1000, 16384))
+            require_no_deadlock(calls, own_mount)
+            assert calls[0].result() in (b"", errno.EINTR)

@@ -1,0 +1,68 @@
+"""What a short READ does if the child process of a size reset fails or hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.fuseclient.kernel import size_resets
+from keelfs.fuseclient.kernel.size_resets import SizeResets
+
+INO = 7
+
+
+def resets_with(run_child: AsyncMock) -> SizeResets:
+    return SizeResets(MagicMock(files=MagicMock(run_child=run_child, start_barrier=lambda ino: None)), MagicMock())
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        OSError(errno.EAGAIN, "too many processes"),
+        OSError(errno.EMFILE, "too many open files"),
+        subprocess.CalledProcessError(-signal.SIGKILL, "python"),
+        subprocess.CalledProcessError(errno.EIO, "python"),
+        subprocess.TimeoutExpired("python", 10),
+    ],
+    ids=["fork", "pipe", "killed", "outage", "timeout"],
+)
+async def test_a_transient_failure_costs_one_read_and_leaves_resets_possible(failure: Exception) -> None:
+    """Regression: after one failed fork, readers of an open log could get zeros at each later rotation."""
+    resets = resets_with(AsyncMock(side_effect=failure))
+    with pytest.raises(FsError) as raised:
+        await resets.hold_read(INO, lambda: False)
+    assert raised.value.errno == errno.EINTR
+    assert not resets.impossible
+
+
+async def test_a_read_goes_on_if_the_child_cannot_reach_the_file(tmp_path: Path) -> None:
+    def run_child(program: str, ino: int, name: bytes) -> None:
+        subprocess.run([sys.executable, "-I", "-S", "-c", program], input=bytes(tmp_path / "missing"), check=True)
+
+    resets = resets_with(AsyncMock(side_effect=run_child))
+    await resets.hold_read(INO, lambda: False)
+    assert resets.impossible == {INO}
+
+
+async def test_a_read_releases_its_page_if_the_child_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a child that waited for the READ's page could not be killed, so both waited forever."""
+    monkeypatch.setattr(size_resets, "CHILD_TIMEOUT_S", 0.01)
+    page = asyncio.Event()
+
+    async def run_child(program: str, ino: int, name: bytes) -> None:
+        await page.wait()
+
+    resets = resets_with(AsyncMock(side_effect=run_child))
+    with pytest.raises(FsError) as raised:
+        await resets.hold_read(INO, lambda: False)
+    page.set()
+    await resets._resets[INO].child
+    assert raised.value.errno == errno.EINTR
