@@ -23,6 +23,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, acl_id_of, inode_flags_of, is_named, times_of, without_names
 from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
@@ -112,12 +113,19 @@ class Attributes:
     # attributes
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
+        answer: Attr | Awaitable[Attr]
         attr = self._attrs.get(ino)
         if attr is None or self._cache.always_asks:
             request = self.ask_server(ino, may_read=_may_read(fh))
-            return self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
-        file = self._files.get(ino)
-        return attr if file is None else file.shown(attr, may_read=_may_read(fh))
+            answer = self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
+        else:
+            file = self._files.get(ino)
+            answer = attr if file is None else file.shown(attr, may_read=_may_read(fh))
+        handle = None if fh is None else self._cache.handles.files.get(fh)
+        if handle is None or not handle.writable:
+            return answer
+        in_kernel = self._cache.kernel_file(handle.file)
+        return answer if in_kernel is None else _with_size_raised(answer, handle.file, in_kernel)
 
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
@@ -504,6 +512,12 @@ def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> boo
     sets_mtime = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s
     commit_changes_mode = change.valid & FATTR_MODE and file.clears_set_id
     return sets_mtime and not (commit_changes_mode or file.fixed or caller.enforce)
+
+
+async def _with_size_raised(answer: Attr | Awaitable[Attr], file: OpenFile, in_kernel: KernelFile) -> Attr:
+    attr = await result_of(answer)
+    await in_kernel.raise_for_seek(lambda: file.size)
+    return attr
 
 
 def _may_read(fh: int | None) -> bool:

@@ -44,7 +44,7 @@ class KernelFile:
     is_too_large: bool = False  # a lock is held, but the size could not be lowered
     can_lower: bool = True
     caches_appends: bool = False  # the file has had an appender that uses the page cache
-    raised: int = 0  # the last size from `raise_between_appends`
+    raised: int = 0  # the last size from `raise_between_appends` or `raise_for_seek`
     exposure: asyncio.Future[None] | None = None  # the end of a call that was running when the size was raised
     write_due_s: float = 0.0  # until when an announced write is expected, by the loop's clock
     access: tuple[int, int, int] | None = None  # the mode and the owners that the kernel was last sent
@@ -167,6 +167,19 @@ class KernelFile:
         if self.raised and self._store(self.raised):
             self.exposure = self.kernel.start_barrier(self.ino)
             await self._wait_for_append(self.exposure)
+
+    async def raise_for_seek(self, size: Callable[[], int]) -> None:
+        """Raise the kernel's size to `size()`, before the answer to a GETATTR through a writer's handle.
+
+        The kernel ignores that answer if an invalidation has overtaken it, as in every takeover. lseek(2) with SEEK_END would
+        then return the old size, and the next write would overwrite what another mount has appended.
+        """
+        if self.caches_appends or size() <= max(self.floor, self.raised):  # a larger size could expose a running append
+            return
+        if await _completes(self.kernel.dropped(self.ino), _DROP_S):
+            self.raised = size()
+            if self.raised:
+                self._store(self.raised)
 
     async def _wait_for_append(self, barrier: asyncio.Future[None] | None) -> bool:
         """Wait for a barrier, but only briefly unless a write has been announced. Returns whether it has ended.

@@ -54,6 +54,23 @@ def test_an_unlinked_open_file_and_a_listing_survive_a_takeover(held: Held) -> N
         assert os.pread(file.fileno(), 200_000, 0) == b"x" * 100_000
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("access", [os.O_WRONLY, os.O_RDWR], ids=["write-only", "read-write"])
+def test_a_seek_during_a_takeover_finds_the_end_that_another_mount_has_written(held: Held, access: int) -> None:
+    """Regression: the new worker's invalidations made the kernel ignore the size, so the next write overwrote the record."""
+    there = held.cluster.mountpoint / f"turns-{access}"
+    there.write_bytes(b"first")
+    with open(os.open(held.path / there.name, access), "wb", buffering=0) as file, ThreadPoolExecutor(1) as threads:
+        with there.open("ab") as other:
+            other.write(b" second")
+        with held.pause():
+            seeking = threads.submit(file.seek, 0, os.SEEK_END)
+            wait_for(lambda: waits_in(os.getpid(), "request_wait_answer"), "the GETATTR")
+        assert seeking.result() == len(b"first second")
+        file.write(b" third")
+    assert there.read_bytes() == b"first second third"
+
+
 def test_a_lock_wait_survives_a_takeover(held: Held) -> None:
     cluster = held.cluster
     with (cluster.mountpoint / "lock").open("w") as other, (held.path / "lock").open("w") as file:
