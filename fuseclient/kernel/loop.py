@@ -35,7 +35,6 @@ from keelfs.base.log import get_logger
 from keelfs.base.processes import THREAD
 from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
-from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import MeterLane, RequestMeter
@@ -540,8 +539,8 @@ class KernelDriver:
         """
         file_of = AFTER_PAGES.get(route.opcode)
         dropped = None if file_of is None else self._notifier.dropped(file_of(ino, request, value))
-        # The READs that wait for a reset block the drop, so the reset's lookup must not wait for it (size_resets.py).
-        if dropped is None or (route.opcode == Opcode.LOOKUP and self._ctx.resets.has_name(request.name)):
+        # The READs that wait for a reset block the drop, and the reset needs the lock that a lookup may hold (size_resets.py).
+        if dropped is None or (route.opcode == Opcode.LOOKUP and self._ctx.resets.is_under_way(value.ino)):
             return False
         # The value may become stale during the wait, so the kernel must not cache it.
         self._answer_later(unique, route, ino, request, caller, _return_after(dropped, value), self._ctx.uncacheable())
@@ -555,7 +554,7 @@ class KernelDriver:
         if (described := INODES_IN_REPLY.get(route.encode)) is not None:
             self._invalid.note_answer(pid, described(value), is_change=route.opcode not in _REPEATABLE)
             if self._old_sizes and route.opcode in _REPEATABLE:
-                self._void_smaller_sizes([item.attr for item in value] if route.opcode == Opcode.READDIRPLUS else [value])
+                self._void_smaller_sizes(route, value)
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
             self._invalid.note_cache_fill(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
@@ -576,11 +575,15 @@ class KernelDriver:
             if not _is_withdrawn(failure):
                 raise
 
-    def _void_smaller_sizes(self, attrs: Iterable[Attr | None]) -> None:
-        for attr in attrs:
-            if attr is not None and attr.ino in self._old_sizes:
-                is_read = any(each.ino == attr.ino and each.route.opcode == Opcode.READ for each in self._pending.values())
-                self._ctx.resets.void_smaller_size(attr, is_read=is_read)
+    def _void_smaller_sizes(self, route: Route, value: Any) -> None:
+        resets = self._ctx.resets
+        for attr in [item.attr for item in value] if route.opcode == Opcode.READDIRPLUS else [value]:
+            if attr is None or attr.ino not in self._old_sizes:
+                continue
+            if route.opcode == Opcode.LOOKUP and resets.is_reloading(attr.ino):
+                continue  # a lock is granted after this answer, and relies on its size
+            is_read = any(each.ino == attr.ino and each.route.opcode == Opcode.READ for each in self._pending.values())
+            resets.void_smaller_size(attr, is_read=is_read)
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
         """Answer a request whose operation has failed."""

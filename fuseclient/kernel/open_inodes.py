@@ -116,7 +116,7 @@ class OpenInodes:
 
     def start_barrier(self, ino: int) -> asyncio.Future[None] | None:
         if self.is_past_barrier(ino):  # a barrier that is still waiting serves this caller too
-            self.barriers.put(ino, inval_entry(ino, b"barrier", 0))
+            self.barriers.put(ino, inval_entry(ino, b"/", 0))  # no entry of a directory has this name
             self.barriers.wait_until_begun(ino, even_if_queued=True)
         return self.barriers.dropped(ino)
 

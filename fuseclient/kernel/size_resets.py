@@ -35,6 +35,7 @@ from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.open_inodes import CHILD_TIMEOUT_S
+from keelfs.fuseclient.kernel.protocol import ROOT_ID
 
 #: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
 _MARK: Final = (7, 618_033_988)
@@ -95,6 +96,10 @@ class SizeResets:
     def is_under_way(self, ino: int) -> bool:
         return ino in self._resets
 
+    def is_reloading(self, ino: int) -> bool:
+        """Whether the child of `OpenInodes.reload_size` is looking up the file."""
+        return any(other == ino and name not in self._names for name, other in self._files.aliases.items())
+
     def look_up(self, ino: int, name: bytes) -> Attr | Awaitable[Attr] | None:
         """Answer the lookup of a reset's secret name. The kernel must not cache the answer.
 
@@ -140,19 +145,24 @@ class SizeResets:
     async def hold_read(self, ino: int, has_write: Callable[[], bool]) -> None:
         """Wait until a reset's SETATTR has arrived, or the reset has proved impossible.
 
-        Raises EINTR if the inode stays locked while no WRITE is pending, because the holder may need the READ's page. Also
-        raises it if this reset has failed or is overdue: a child that waits for that page cannot be killed.
+        Raises EINTR if a lock that the child needs stays taken, because the holder may need the READ's page. Also raises it if
+        this reset has failed or is overdue: a child that waits for that page cannot be killed.
         """
         reset, blocked_polls, until_s = self._start(ino), 0, monotonic() + DEFER_S
         while self._resets.get(ino) is reset:
             is_due = reset.is_looked_up or monotonic() >= until_s
-            is_blocked = is_due and not has_write() and self._files.start_barrier(ino) is not None
-            blocked_polls = blocked_polls + 1 if is_blocked else 0
+            blocked_polls = blocked_polls + 1 if is_due and self._is_blocked(ino, reset, has_write) else 0
             if blocked_polls > _BLOCKED_POLLS_MAX or monotonic() >= reset.deadline_s:
                 raise FsError(errno.EINTR)
             await asyncio.sleep(POLL_S)
         if reset.has_failed and ino not in self.impossible:
             raise FsError(errno.EINTR)
+
+    def _is_blocked(self, ino: int, reset: _Reset, has_write: Callable[[], bool]) -> bool:
+        """Whether the root is locked before the child's lookup, or the inode is locked while no WRITE is pending."""
+        if not reset.is_looked_up and self._files.start_barrier(ROOT_ID) is not None:
+            return True
+        return not has_write() and self._files.start_barrier(ino) is not None
 
     def _start(self, ino: int) -> _Reset:
         """Start a reset, unless one is under way."""

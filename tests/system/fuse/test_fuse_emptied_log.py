@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import itertools
 import os
+import re
 import select
 import subprocess
 import threading
@@ -20,6 +22,7 @@ import pytest
 from keelfs.fuseclient.kernel.open_inodes import CHILD_TIMEOUT_S
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
+from tests.kit.real.wait_channels import wait_channel
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 RECORD = b"x" * 700
@@ -195,17 +198,18 @@ def test_an_emptied_log_in_the_root_can_be_renamed_during_an_append(cluster: Clu
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("event", ["replace", "close"])
+@pytest.mark.parametrize("event", ["replace", "stat and replace", "close"])
 def test_a_read_of_an_emptied_log_ends_if_the_log_is_replaced_or_closed(cluster: Cluster, own_mount: Path, event: str) -> None:
     """Regression: a lookup gave the kernel the smaller size, and waited for the page of a READ that waited for a reset.
 
     That was the lookup of a rename, which had locked the root. After the writer's close, it was the reset's own lookup.
+    After a stat, the rename's lookup waited for a page drop that the READ blocked.
     """
     path, new = own_mount / f"log-{event}", own_mount / "new"
     for attempt in range(200):
         path.write_bytes(RECORD * 40)
         new.write_bytes(RECORD)
-        with open(path, "ab", buffering=0) as log, open(path, "rb", buffering=0) as reader, ThreadPoolExecutor(2) as threads:
+        with open(path, "ab", buffering=0) as log, open(path, "rb", buffering=0) as reader, ThreadPoolExecutor(3) as threads:
             os.fsync(log)
             os.fstat(reader.fileno())
             os.posix_fadvise(reader.fileno(), 0, 0, os.POSIX_FADV_RANDOM)  # each read sends its own READ
@@ -213,7 +217,10 @@ def test_a_read_of_an_emptied_log_ends_if_the_log_is_replaced_or_closed(cluster:
             let_pass(0.02 * (attempt % 2), "the page drop ends")
             calls: list[Future[Any]] = [threads.submit(read_once, reader.fileno(), 1000, 0)]
             let_pass(0.001 * (1 + attempt % 5), "the READ starts a reset")
-            if event == "replace":
+            if event == "stat and replace":
+                calls.append(threads.submit(path.stat))
+                let_pass(0.002, "the stat is answered")
+            if event != "close":
                 calls.append(threads.submit(new.rename, path))
             else:
                 log.close()
@@ -221,3 +228,37 @@ def test_a_read_of_an_emptied_log_ends_if_the_log_is_replaced_or_closed(cluster:
                 calls.append(threads.submit(read_once, reader.fileno(), 1000, 16384))
             require_no_deadlock(calls, own_mount)
             assert calls[0].result() in (b"", errno.EINTR)
+
+
+@pytest.mark.full
+def test_a_lock_gives_the_kernel_the_smaller_size_while_others_read_the_file(cluster: Cluster, own_mount: Path) -> None:
+    """Regression: any pending READ voided the lookup that lowers the size, so RWF_APPEND left a hole."""
+    size, path = 100_003, cluster.mountpoint / "locked"
+    path.write_bytes(b"x" * size)
+    [block] = [stored for stored in cluster.objects() if stored.name.endswith(f"_{size}")]
+    block.rename(aside := block.with_name("aside"))
+    os.mkfifo(block)  # reading the object now blocks
+
+    def under_lock(fd: int, call: Callable[..., object], *arguments: object) -> None:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        call(fd, *arguments)
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+    with (
+        open(own_mount / path.name, "r+b") as here,
+        open(path, "r+b") as there,
+        open(os.open(here.name, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as reader,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        thread = Path(f"/proc/self/task/{threads.submit(threading.get_native_id).result()}")
+        reading = threads.submit(reader.read, 4096)
+        try:
+            wait_for(lambda: re.search("request_wait_answer|fuse_direct", wait_channel(thread)), "the READ")
+            under_lock(here.fileno(), os.pwrite, RECORD * 8, size)
+            under_lock(there.fileno(), os.ftruncate, size)
+            under_lock(here.fileno(), os.pwritev, [RECORD], -1, os.RWF_APPEND)
+            assert not reading.done()
+        finally:
+            with open(block, "r+b", buffering=0):  # releases the mount's open of the FIFO
+                aside.replace(block)
+    assert path.stat().st_size == size + len(RECORD)

@@ -14,6 +14,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel import size_resets
+from keelfs.fuseclient.kernel.protocol import ROOT_ID
 from keelfs.fuseclient.kernel.size_resets import SizeResets
 
 INO = 7
@@ -64,5 +65,22 @@ async def test_a_read_releases_its_page_if_the_child_hangs(monkeypatch: pytest.M
     with pytest.raises(FsError) as raised:
         await resets.hold_read(INO, lambda: False)
     page.set()
+    await resets._resets[INO].child
+    assert raised.value.errno == errno.EINTR
+
+
+async def test_a_read_releases_its_page_if_the_root_stays_locked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a link in the root waited for the page, and steady appends kept the READ waiting until the timeout."""
+    monkeypatch.setattr(size_resets, "DEFER_S", 0)
+    monkeypatch.setattr(size_resets, "CHILD_TIMEOUT_S", 3600)
+    root = asyncio.get_running_loop().create_future()
+
+    async def run_child(program: str, ino: int, name: bytes) -> None:
+        await root
+
+    resets = SizeResets(MagicMock(files=MagicMock(run_child=run_child, start_barrier={ROOT_ID: root}.get)), MagicMock())
+    with pytest.raises(FsError) as raised:
+        await resets.hold_read(INO, lambda: True)
+    root.set_result(None)
     await resets._resets[INO].child
     assert raised.value.errno == errno.EINTR
