@@ -163,6 +163,7 @@ def test_mirrors_converge_despite_partitions_and_killed_nodes(home: Path, budget
         for top in tops[1:]:
             assert read_tree(top) == first
         source.kill(*source.nodes)
+        source.kill_mount("mnt")  # the whole site is lost; an unmount would wait for its servers
         with copies[0].admin(copies[0].leader()) as leader:
             leader.promote_mirror(force=True)
         (tops[1] / "after the end").write_text("it goes on")

@@ -232,6 +232,7 @@ async def test_a_mirror_of_a_mirror_forwards_to_the_owner(tmp_path):
             await equal(source, far)
 
 
+@pytest.mark.usefixtures("short_grace")
 async def test_calls_at_every_site_wait_for_a_switchover_and_apply_once(tmp_path, monkeypatch):
     async with sites(tmp_path, "west", "third") as (east, west, third):
         peer, names = await east.peer(), {b"a": east, b"b": west, b"c": third}

@@ -610,6 +610,7 @@ async def test_a_restore_that_cannot_write_to_the_archive_fails_before_it_reads_
 
 
 @pytest.mark.parametrize("command", [back_up, flush])
+@pytest.mark.usefixtures("short_grace")
 async def test_a_command_that_waits_for_the_backups_continues_at_the_next_leader(
     tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch, command: Any
 ) -> None:

@@ -39,6 +39,7 @@ class Hidden(enum.Enum):
     AFTER_A_FORCED_PROMOTION = enum.auto()
 
 
+pytestmark = pytest.mark.usefixtures("short_grace")
 each_way = pytest.mark.parametrize("hidden", Hidden, ids=lambda hidden: hidden.name.lower())
 
 

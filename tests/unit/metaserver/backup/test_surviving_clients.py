@@ -102,6 +102,7 @@ async def test_a_writer_continues_after_its_session_ends_if_no_data_was_lost(tmp
         assert await log.read(0, 99) == b"onetwothree"
 
 
+@pytest.mark.usefixtures("short_grace")
 async def test_writes_fail_after_a_rollback_to_a_disk_that_lacks_the_session(tmp_path: Path, bucket: Bucket) -> None:
     async with AsyncExitStack() as servers, AsyncExitStack() as clients:
         async with bucket.served(tmp_path / "old") as site:

@@ -445,6 +445,7 @@ async def test_two_failovers_during_an_attach_are_not_mistaken_for_a_rollback(si
         assert (meta.session_id, rollbacks) == (session, [])
 
 
+@pytest.mark.usefixtures("short_grace")
 async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         ino = ino_of(await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=b"used", mode=0o100644))))
