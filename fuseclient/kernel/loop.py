@@ -66,7 +66,7 @@ from keelfs.fuseclient.kernel.routes import (
     reply_keeping_name,
     routes,
 )
-from keelfs.fuseclient.kernel.size_resets import sets_size
+from keelfs.fuseclient.kernel.size_resets import is_positioned, sets_size
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
@@ -332,7 +332,7 @@ class KernelDriver:
                 if not checks_end or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
                     reply = route.encode(self._ctx, unique, ino, request, value)
                     now_s = monotonic()  # before sending: the reply wakes the caller, which may preempt us
-                    self._send(unique, route, ino, caller.pid, value, reply)
+                    self._send(unique, route, ino, request, caller.pid, value, reply)
         except asyncio.CancelledError:
             # The operation awaited a cancelled future. CancelledError is not an Exception, so without this clause the request
             # would never be answered.
@@ -431,7 +431,7 @@ class KernelDriver:
                 value = self._checked_end(unique, route, ino, request, caller, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
-            self._send(unique, route, ino, caller.pid, value, route.encode(ctx, unique, ino, request, value))
+            self._send(unique, route, ino, request, caller.pid, value, route.encode(ctx, unique, ino, request, value))
         except asyncio.CancelledError:
             code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
             self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
@@ -498,9 +498,7 @@ class KernelDriver:
         # Join a reset even if the last writer has gone. During a round, the reset's lookup could not be voided.
         if ctx.operations.io.size_for_writers(ino) is None and not ctx.resets.is_under_way(ino):
             return None
-        return ctx.resets.hold_read(
-            ino, lambda: any(pending.ino == ino and pending.route.opcode == Opcode.WRITE for pending in self._pending.values())
-        )
+        return ctx.resets.hold_read(ino, lambda: self._has_pending(ino, Opcode.WRITE))
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -548,13 +546,13 @@ class KernelDriver:
 
     # --- answers
 
-    def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
+    def _send(self, unique: int, route: Route, ino: int, request: Any, pid: int, value: Any, reply: Reply) -> None:
         """Write a reply to the kernel. `value` is the result from which it was encoded."""
         # Record what this reply lets the kernel cache. Otherwise the next invalidation would be omitted as redundant.
         if (described := INODES_IN_REPLY.get(route.encode)) is not None:
             self._invalid.note_answer(pid, described(value), is_change=route.opcode not in _REPEATABLE)
             if self._old_sizes and route.opcode in _REPEATABLE:
-                self._void_smaller_sizes(route, value)
+                self._void_smaller_sizes(route, request, value)
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
             self._invalid.note_cache_fill(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
@@ -575,15 +573,19 @@ class KernelDriver:
             if not _is_withdrawn(failure):
                 raise
 
-    def _void_smaller_sizes(self, route: Route, value: Any) -> None:
-        resets = self._ctx.resets
+    def _void_smaller_sizes(self, route: Route, request: Any, value: Any) -> None:
+        """Apply `SizeResets.void_smaller_size` to an answer, unless a write may follow that relies on its size."""
+        if route.opcode == Opcode.LOOKUP and request.name in self._ctx.aliases:
+            return  # a lock is granted after this lookup; that of a reset is already void
         for attr in [item.attr for item in value] if route.opcode == Opcode.READDIRPLUS else [value]:
             if attr is None or attr.ino not in self._old_sizes:
                 continue
-            if route.opcode == Opcode.LOOKUP and resets.is_reloading(attr.ino):
-                continue  # a lock is granted after this answer, and relies on its size
-            is_read = any(each.ino == attr.ino and each.route.opcode == Opcode.READ for each in self._pending.values())
-            resets.void_smaller_size(attr, is_read=is_read)
+            has_handle = route.opcode == Opcode.GETATTR and request.getattr_flags & p.GETATTR_FH
+            may_seek = has_handle and is_positioned(request.fh) and not self._has_pending(attr.ino, Opcode.WRITE)
+            self._ctx.resets.void_smaller_size(attr, is_read=self._has_pending(attr.ino, Opcode.READ), may_seek=may_seek)
+
+    def _has_pending(self, ino: int, opcode: Opcode) -> bool:
+        return any(pending.ino == ino and pending.route.opcode == opcode for pending in self._pending.values())
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
         """Answer a request whose operation has failed."""
@@ -594,7 +596,7 @@ class KernelDriver:
         # After a failed LOOKUP the kernel would drop the name, and detach the mounts below it (dentries.py).
         if route.opcode == Opcode.LOOKUP and (reply := reply_keeping_name(self._ctx, unique, ino, request, code)):
             with contextlib.suppress(OSError):  # the request is already answered or withdrawn, or the mount is gone
-                self._send(unique, route, ino, caller.pid, None, reply)
+                self._send(unique, route, ino, request, caller.pid, None, reply)
             return
         # After a failed direct write, the kernel may send a truncation that must be refused (truncations.py).
         self._ctx.note_failure(ino, request)

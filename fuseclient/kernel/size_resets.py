@@ -30,6 +30,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, size_of
+from keelfs.client.files.open_files import flags_of
 from keelfs.client.operations import FATTR_SIZE, Operations
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S
@@ -61,6 +62,11 @@ def is_reset(request: codec.SetAttr) -> bool:
 
 def sets_size(r: codec.SetAttr) -> bool:
     return bool(r.valid & FATTR_SIZE) or is_reset(r)
+
+
+def is_positioned(fh: int) -> bool:
+    """Whether a handle was opened to write at its position."""
+    return flags_of(fh) & (os.O_ACCMODE | os.O_APPEND) in (os.O_WRONLY, os.O_RDWR)
 
 
 def _is_transient(failure: OSError | subprocess.SubprocessError) -> bool:
@@ -96,10 +102,6 @@ class SizeResets:
     def is_under_way(self, ino: int) -> bool:
         return ino in self._resets
 
-    def is_reloading(self, ino: int) -> bool:
-        """Whether the child of `OpenInodes.reload_size` is looking up the file."""
-        return any(other == ino and name not in self._names for name, other in self._files.aliases.items())
-
     def look_up(self, ino: int, name: bytes) -> Attr | Awaitable[Attr] | None:
         """Answer the lookup of a reset's secret name. The kernel must not cache the answer.
 
@@ -116,16 +118,21 @@ class SizeResets:
         self._resets.pop(ino, None)
         return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
 
-    def void_smaller_size(self, attr: Attr, *, is_read: bool) -> None:
+    def void_smaller_size(self, attr: Attr, *, is_read: bool, may_seek: bool) -> None:
         """Make the kernel ignore a smaller size in an answer, if a READ is or may soon be waiting for a reset.
 
         The caller would wait for the READ's page, and then clear it from that size on, although the file has grown meanwhile
         (truncate_pagecache in fuse_change_attributes). The caller of a LOOKUP may also have locked the mount's root.
+
+        `may_seek` means that the caller could be a writer's lseek(2), which locks the inode. That call gets the size, or its
+        next write would leave a hole. No append can run meanwhile, and the READs give up.
         """
         ino = attr.ino
         if size_of(attr) >= self._notifier.ends.old_sizes.get(ino, 0) or ino in self.impossible:
             return
-        if ino in self._resets or (is_read and self._operations.io.size_for_writers(ino) is not None):
+        if ino not in self._resets and not (is_read and self._operations.io.size_for_writers(ino) is not None):
+            return
+        if not may_seek or self._files.start_barrier(ino) is None:
             self._notifier.void_answers(ino)
 
     def forget(self, inodes: Iterable[int]) -> None:

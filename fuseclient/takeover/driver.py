@@ -249,13 +249,13 @@ class RecordingDriver(KernelDriver):
 
     # --- answers
 
-    def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
+    def _send(self, unique: int, route: Route, ino: int, request: Any, pid: int, value: Any, reply: Reply) -> None:
         # Record the handle before the kernel gets it, or a successor would not reopen the file (invariant T5).
         if route.opcode in _OPENING:
             file_ino, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
             if (volume := self._tree.volume_of(file_ino)) is not None:
                 volume.records.opened(file_ino, opened.fh, unique & _UNIQUE_MASK)
-        super()._send(unique, route, ino, pid, value, reply)
+        super()._send(unique, route, ino, request, pid, value, reply)
         # Drop the request's outcomes only after the reply. Until then the kernel could resend it (invariant T3).
         if self._recorded.open:
             self._recorded.answered(unique & _UNIQUE_MASK)
