@@ -37,9 +37,13 @@ class Appender(NamedTuple):
     def record(self, number: int) -> bytes:
         return _HEADER.pack(self.writer, number).ljust(self.sizes[number], bytes([65 + self.writer * 16 + number % 16]))
 
-    def situation(self, driver: str) -> Situation:
-        parts = split(self.skew, max(self.sizes), self.segments)
-        pages = sum((address % PAGE + size + PAGE - 1) // PAGE for address, size in parts)  # a segment has at least one
+    def needs(self, remedy: Remedy, driver: str) -> bool:
+        """Whether a known difference with this remedy applies to any of the records."""
+        return any(needs(remedy, self.situation(driver, size)) for size in set(self.sizes))
+
+    def situation(self, driver: str, size: int) -> Situation:
+        parts = split(self.skew, size, self.segments)
+        pages = sum((address % PAGE + length + PAGE - 1) // PAGE for address, length in parts)  # a segment has at least one
         arguments = {"via": self.via, "flags": self.rw_flags, "pages": pages}
         arguments["smallest_segment"] = parts[0][1]
         flags = bits(self.open_flags)
@@ -63,7 +67,7 @@ def random_appender(rng: random.Random, writer: int, driver: str) -> Appender:
         segments = 0 if via in ("plain", "p") else rng.choice([1, 2, 17, 300])
         flags = ("|".join(open_flags), via, "|".join(rw_flags))
         appender = Appender(writer, appending, *flags, segments, rng.choice([0, 1, 4000]), tuple(sizes), rng.choice([1, 3, 99]))
-        if not needs(Remedy.NOT_CONCURRENTLY, appender.situation(driver)):
+        if not appender.needs(Remedy.NOT_CONCURRENTLY, driver):
             return appender
 
 
@@ -107,7 +111,7 @@ def without_early_appends(seen: bytes, contents: bytes, neighbors: list[Appender
     `neighbors` append on that mount. The kernel copies such an append into the pages at its old size before it tells the mount
     (fuse_perform_write), so a follower can see it there. Any other wrong byte stays.
     """
-    situations = [(each, each.situation("kernel")) for each in neighbors]
+    situations = [(each, each.situation("kernel", max(each.sizes))) for each in neighbors]
     cached = [each for each, now in situations if not (now.bypasses_page_cache or now.open_flags & os.O_DIRECT)]
     if seen == contents or len(seen) != len(contents):
         return seen

@@ -20,7 +20,7 @@ from tests.kit.async_io import IO_URING
 from tests.kit.real.cluster import Cluster
 from tests.system.fuse.file_io.appenders import append, check_records, follow, random_appender, without_early_appends
 from tests.system.fuse.file_io.comparison import Mismatch, compare_directories, compare_file, expect_equal
-from tests.system.fuse.file_io.differences import Remedy, needs
+from tests.system.fuse.file_io.differences import Remedy
 from tests.system.fuse.file_io.steps import Step
 from tests.system.fuse.file_io.workers import Worker, drop_pairs, on_pair
 
@@ -204,7 +204,7 @@ def run_appenders(workers: Sequence[Worker], mounts: Mounts, scratch: Path, seed
         )
         for _ in range(rng.choice([0, 1, 2, 2]))
     ]
-    may_tear = any(needs(Remedy.MAY_TEAR, each.situation(place.drivers[each.writer % 2])) for each in appenders)
+    may_tear = any(each.needs(Remedy.MAY_TEAR, place.drivers[each.writer % 2]) for each in appenders)
     paths = [directory / "log" for directory in place.on]
     ended = place.local / "ended"
     try:
