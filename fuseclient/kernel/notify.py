@@ -362,7 +362,9 @@ class KernelNotifier:
         """Expire a name that might not have changed."""
         if not self._note_directory_change(parent):
             return
-        if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
+        is_full = self._dentries is None and len(self.names.queued) >= ENTRIES_MAX
+        would_drop = self._dentries is not None and not self._flags  # which would detach the mounts below the name
+        if is_full or would_drop:
             self._leave_to_expire()
         elif self._dentries is None or self._dentries.is_cached(parent, name):
             self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])

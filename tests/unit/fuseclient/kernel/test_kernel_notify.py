@@ -181,6 +181,12 @@ def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
     assert notify.inval_entry(9, b"a", 0) in listener.messages(3)
 
 
+def test_an_older_kernel_is_not_notified_of_a_name_that_may_be_unchanged(listener: Listener) -> None:
+    """Regression: after a killed caller's rename had failed, the notification detached the mounts below its names."""
+    listener.notifier.expire_entry(9, b"a")  # before `start`, which would write the queue
+    assert not listener.notifier.names.queued
+
+
 def test_a_changed_dentry_is_dropped_but_a_possibly_stale_dentry_is_only_expired(listener: Listener) -> None:
     """Regression: a caller that woke up after the expiry renewed the TTL of a renamed file's old name."""
     listener.notifier.start(expires_names=True)
