@@ -11,6 +11,7 @@ import grpc
 import pytest
 from cryptography import x509
 
+from keelfs.core import keys
 from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import history
 from keelfs.core.entry import SetQuota
@@ -279,6 +280,7 @@ async def test_a_call_that_the_fence_of_a_switchover_overtakes_is_repeated(tmp_p
 
 async def test_calls_that_a_mirror_refuses_name_the_owner_and_no_mount(tmp_path):
     async with sites(tmp_path, "west") as (source, copy), admin_connection(copy) as call:
+        await until(lambda: any(key.startswith(keys.MIRRORED_BY) for key in state_of(source)), "the record of the mirror")
         before = state_of(source)
         for method in ("CreateVolume", "SetVolume", "DestroyVolume"):
             fields = {"name": "new", "settings_json": f'{{"store": "{WEST}"}}'} if method == "CreateVolume" else {"name": "vol"}
