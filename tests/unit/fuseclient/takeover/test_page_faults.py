@@ -19,13 +19,12 @@ import pytest
 
 from keelfs.base import buffers
 from keelfs.fuseclient.kernel import intake
-from keelfs.fuseclient.kernel.negotiation import DriverOptions
+from keelfs.fuseclient.kernel.negotiation import DriverOptions, linux_version
 from keelfs.fuseclient.kernel.protocol import IN_HEADER, Opcode
 from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from tests.kit.client.toy_filesystem import ToyFilesystem
 
-_LINUX = tuple(map(int, os.uname().release.split(".")[:2]))
 _TRIES = 20  # the kernel may move or write back a page at any time
 
 
@@ -70,7 +69,7 @@ def test_the_shared_buffer_has_no_page_faults_after_a_write_back(
     assert min(counts) == 0
 
 
-@pytest.mark.skipif(_LINUX < (5, 14), reason="this kernel lacks MADV_POPULATE_WRITE")
+@pytest.mark.skipif(linux_version(os.uname().release) < (5, 14), reason="this kernel lacks MADV_POPULATE_WRITE")
 def test_a_new_buffer_of_the_intake_thread_has_no_page_faults(device: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the thread read into memory that the allocator had just got from the kernel."""
     counts: list[int] = []
