@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from pathlib import Path
 
 from keelfs.base import pods
@@ -33,10 +33,9 @@ def require_clean_stop(directory: Path) -> None:
     disk = RealDisk()
     with contextlib.ExitStack() as stack:
         stack.callback(disk.close, disk.lock(os.fspath(directory)))
-        state = stack.enter_context(contextlib.closing(LmdbStore.open(directory / STATE_NAME, create=False, readonly=True)))
+        state = stack.enter_context(_state(directory, readonly=True))
         mirror.require_whole(state)
-        entries = stack.enter_context(contextlib.closing(_entries(directory)))
-        if not any(entry.index > state.index and entry.kind in (DATA, MEMBERSHIP) for entry in entries):
+        if _last_change(directory) <= state.index:
             return
     advice = "Start it with 0.4.0, stop it cleanly, and upgrade again"
     if is_cluster_node(disk, os.fspath(directory)):
@@ -50,10 +49,45 @@ def require_clean_stop(directory: Path) -> None:
     )
 
 
+def catch_up(directories: Iterable[Path]) -> None:
+    """Give stopped nodes of one Raft group the state of a node that has applied the entries of 0.4.0 that they have not.
+
+    A follower learns of a commit only from the leader's next message, so one that stops right after a change has not applied
+    it. Raises ReplicationError, StoreError, OSError; the call can then be repeated.
+    """
+    applied, logged = {}, {}
+    for directory in filter(has_old_log, directories):
+        with _state(directory, readonly=True) as state:
+            applied[directory], logged[directory] = state.index, _last_change(directory)
+    complete = [directory for directory in applied if logged[directory] <= applied[directory]]
+    if not complete:
+        return
+    source = max(complete, key=applied.__getitem__)
+    for directory, index in applied.items():
+        if index < logged[directory] <= applied[source]:
+            _install_state(source, directory)
+
+
+def _install_state(source: Path, directory: Path) -> None:
+    """Replace a node's state with that of `source`, by the same steps as with a state image (raft/log/base.py)."""
+    with _state(source, readonly=True) as newer, _state(directory, readonly=False) as state:
+        with _log(source, newer.index, RaftLogOptions()) as source_log:
+            index, term, membership = newer.index, source_log.term_at(newer.index), source_log.membership_at(newer.index)
+        with _log(directory, state.index, RaftLogOptions()) as raft_log:
+            incoming = state.receive(index, newer.digest)
+            incoming.add_copy(newer.reader().copy(), ())
+            incoming.finish()
+            if term > raft_log.term:
+                raft_log.save_vote(term, "")
+            raft_log.prepare_reset(index, term, membership)
+            state.adopt(incoming)
+            raft_log.reset(index, term, membership)
+
+
 def drop_old_entries(directory: Path, state_index: int, options: RaftLogOptions) -> None:
     """Drop the log's entries if they are of 0.4.0. Call `require_clean_stop` first. Raises like RaftLog.open."""
-    if has_old_log(directory) and (identity := load_identity(RealDisk(), os.fspath(directory))) is not None:
-        with contextlib.closing(RaftLog.open(directory, options, identity=identity, state_index=state_index)) as raft_log:
+    if has_old_log(directory):
+        with _log(directory, state_index, options) as raft_log:
             raft_log.drop_up_to(state_index)
 
 
@@ -62,6 +96,21 @@ def has_old_log(directory: Path) -> bool:
     with contextlib.suppress(LogCorrupt, OSError), contextlib.closing(_entries(directory)) as entries:
         return next((log_format.is_old(entry.payload) for entry in entries if entry.kind == DATA), False)
     return False  # opening the log reports the error
+
+
+def _last_change(directory: Path) -> int:
+    """Return the index of the log's last entry that changes the state or the membership, or 0."""
+    return max((entry.index for entry in _entries(directory) if entry.kind in (DATA, MEMBERSHIP)), default=0)
+
+
+def _state(directory: Path, *, readonly: bool) -> contextlib.closing[LmdbStore]:
+    return contextlib.closing(LmdbStore.open(directory / STATE_NAME, create=False, readonly=readonly))
+
+
+def _log(directory: Path, state_index: int, options: RaftLogOptions) -> contextlib.closing[RaftLog]:
+    identity = load_identity(RealDisk(), os.fspath(directory))
+    assert identity is not None, "has_old_log has read the log with it"
+    return contextlib.closing(RaftLog.open(directory, options, identity=identity, state_index=state_index))
 
 
 def _entries(directory: Path) -> Generator[LogEntry, None, None]:

@@ -16,7 +16,7 @@ import os
 import shlex
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -136,6 +136,14 @@ def adopt_old_log(directory: Path) -> None:
             upgrade.require_clean_stop(group_data)
         if upgrade.has_old_log(directory):
             upgrade.drop_old_entries(directory, state_index(directory), RaftLogOptions())
+
+
+def catch_up_old_nodes(directories: Sequence[Path]) -> None:
+    """Let the stopped nodes of a cluster of 0.4.0 get from each other what they have not applied. Raises ClientError."""
+    with translating_errors(directories[0].parent):
+        groups = [group_directory.select_directories(directory, None) for directory in directories]
+        for number in sorted(set().union(*groups)):
+            upgrade.catch_up(of_node[number] for of_node in groups if number in of_node)
 
 
 def check_settings(directory: Path, settings: NodeSettings) -> None:

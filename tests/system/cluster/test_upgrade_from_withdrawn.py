@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import random
 import shutil
+import signal
 import stat
 import struct
 import subprocess
@@ -19,6 +21,7 @@ from typing import Any
 import pytest
 
 from jepsen.programs import Program, ProgramError
+from keelfs.admin.node import group_directory, local_plan, processes
 from keelfs.admin.node.node_directory import mirror_source, state_index
 from keelfs.core import codec, keys
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -30,6 +33,7 @@ from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.releases import ROOT, WITHDRAWN, running, unpack
 from tests.kit.waiting import wait_for
+from tests.system.cli.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.full
 
@@ -308,6 +312,64 @@ def test_a_follower_that_was_behind_gets_an_image_and_old_nodes_are_refused(home
         site.install(ROOT, "n3")
         site.nodes["n3"].start()
         site.same_state()
+
+
+@pytest.fixture
+def local(home: Path) -> Iterator[LocalCluster]:
+    require("fuse")
+    with contextlib.closing(LocalCluster(home)) as cluster:
+        yield cluster
+
+
+def run_old(old: Path, cluster: LocalCluster, *arguments: object) -> None:
+    env = cluster.env | running(old) | ({} if cluster.directory.exists() else {"KEELFS_CONFIG": ""})
+    subprocess.run([sys.executable, "-m", "keelfs", *map(str, arguments)], env=env, check=True)
+
+
+def unapplied(cluster: LocalCluster, group: int = 1) -> list[str]:
+    """Return the stopped nodes that have not applied their whole log."""
+    paths = {name: group_directory.path(cluster.data(name), group) for name in ("n1", "n2", "n3")}
+    return [name for name, path in paths.items() if last_change(path) > state_index(path)]
+
+
+@pytest.mark.timeout(600)
+def test_keelfs_up_starts_followers_that_had_not_applied_the_last_change(local: LocalCluster, old: Path) -> None:
+    """Regression: `keelfs down` stops the nodes right after the mount's detach, and the followers were refused."""
+    for attempt in itertools.count():  # a follower may happen to learn of the commit in time
+        run_old(old, local, "up", "-d", "--nodes", 3, local.directory, local.mountpoint)
+        (local.mountpoint / str(attempt)).write_bytes(random.Random(attempt).randbytes(300_000))
+        before = tree(local.mountpoint)
+        run_old(old, local, "down", local.directory)
+        if 0 < len(unapplied(local)) < 3:
+            break
+    assert "warning" not in local.run("up", "-d", local.directory, local.mountpoint).stderr
+    local.await_health(0)
+    assert tree(local.mountpoint) == before
+    local.ok("cluster", "verify")
+    local.ok("down", local.directory)
+
+
+@pytest.mark.timeout(600)
+def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_each_group(local: LocalCluster, old: Path) -> None:
+    run_old(old, local, "up", "-d", "--nodes", 3, "--groups", 2, local.directory)
+    url = local_plan.load(local.directory).url.replace("/main", "/second")
+    run_old(old, local, "format", url, "--store", f"file://{local.home}/second", "--group", 2)
+    for attempt in itertools.count():  # a checkpoint may happen to include the last change
+        run_old(old, local, "snapshot", "create", url, f"before{attempt}")
+        for group in (2, 1):
+            os.kill(processes.holder(group_directory.lock(group_directory.path(local.data("n3"), group))), signal.SIGKILL)
+        run_old(old, local, "cluster", "transfer", "--group", 2)
+        run_old(old, local, "snapshot", "create", url, f"after{attempt}")
+        run_old(old, local, "down", local.directory)
+        if "n3" in unapplied(local, 2) and all(len(unapplied(local, group)) < 3 for group in (1, 2)):
+            break
+        run_old(old, local, "up", "-d", local.directory)
+    assert "warning" not in local.run("up", "-d", local.directory).stderr
+    local.await_health(0)
+    local.ok("cluster", "transfer", "--group", 2, "--to", "n3")
+    assert f"after{attempt}" in local.ok("snapshot", "list", url)
+    local.ok("cluster", "verify", "--group", 2)
+    local.ok("down", local.directory)
 
 
 def test_a_server_that_was_killed_is_refused_until_the_old_release_has_stopped_it(home: Path, old: Path) -> None:
