@@ -14,15 +14,17 @@ from pathlib import Path
 from keelfs.base import pods
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protocol.releases import GUIDE
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log import recovery
 from keelfs.raft.log.base import is_cluster_node
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.identity import load_identity
+from keelfs.raft.log.identity import NodeIdentity, load_identity
 from keelfs.raft.log.raft_log import WAL_NAME, RaftLog, RaftLogOptions
 from keelfs.raft.log.record import DATA, MEMBERSHIP, LogEntry
+from keelfs.raft.offline import diverged
 from keelfs.raft.offline.founding import STATE_NAME
 
 
@@ -49,23 +51,33 @@ def require_clean_stop(directory: Path) -> None:
     )
 
 
-def catch_up(directories: Iterable[Path]) -> None:
-    """Give stopped nodes of one Raft group the state of a node that has applied the entries of 0.4.0 that they have not.
+def catch_up(directory: Path, peers: Iterable[Path]) -> Path | None:
+    """If a stopped node has entries of 0.4.0 that only a peer has applied, give it that peer's state, and return the peer.
 
     A follower learns of a commit only from the leader's next message, so one that stops right after a change has not applied
-    it. Raises ReplicationError, StoreError, OSError; the call can then be repeated.
+    it. `peers` are the stopped nodes of its Raft group. Raises ReplicationError, StoreError, OSError; it can then be repeated.
     """
-    applied, logged = {}, {}
-    for directory in filter(has_old_log, directories):
+    if not has_old_log(directory):
+        return None
+    last_change = _last_change(directory)
+    with _state(directory, readonly=True) as state:
+        if last_change <= state.index:
+            return None
+    source = next((peer for peer in peers if _has_applied(peer, last_change, _identity(directory).cluster_id)), None)
+    if source is not None:
+        _install_state(source, directory)
+    return source
+
+
+def _has_applied(directory: Path, index: int, cluster_id: str) -> bool:
+    """Whether a node of that cluster has applied an entry, and would be allowed to start."""
+    try:
+        diverged.require_unmarked(RealDisk(), os.fspath(directory))
+        require_clean_stop(directory)
         with _state(directory, readonly=True) as state:
-            applied[directory], logged[directory] = state.index, _last_change(directory)
-    complete = [directory for directory in applied if logged[directory] <= applied[directory]]
-    if not complete:
-        return
-    source = max(complete, key=applied.__getitem__)
-    for directory, index in applied.items():
-        if index < logged[directory] <= applied[source]:
-            _install_state(source, directory)
+            return state.index >= index and _identity(directory).cluster_id == cluster_id
+    except (LogCorrupt, StoreError, OSError):
+        return False  # the node's own start reports it
 
 
 def _install_state(source: Path, directory: Path) -> None:
@@ -108,9 +120,14 @@ def _state(directory: Path, *, readonly: bool) -> contextlib.closing[LmdbStore]:
 
 
 def _log(directory: Path, state_index: int, options: RaftLogOptions) -> contextlib.closing[RaftLog]:
+    return contextlib.closing(RaftLog.open(directory, options, identity=_identity(directory), state_index=state_index))
+
+
+def _identity(directory: Path) -> NodeIdentity:
     identity = load_identity(RealDisk(), os.fspath(directory))
-    assert identity is not None, "has_old_log has read the log with it"
-    return contextlib.closing(RaftLog.open(directory, options, identity=identity, state_index=state_index))
+    if identity is None:
+        raise LogCorrupt(f"{directory}: identity.json with the ID of this node is missing")
+    return identity
 
 
 def _entries(directory: Path) -> Generator[LogEntry, None, None]:

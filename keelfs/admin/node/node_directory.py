@@ -138,12 +138,12 @@ def adopt_old_log(directory: Path) -> None:
             upgrade.drop_old_entries(directory, state_index(directory), RaftLogOptions())
 
 
-def catch_up_old_nodes(directories: Sequence[Path]) -> None:
-    """Let the stopped nodes of a cluster of 0.4.0 get from each other what they have not applied. Raises ClientError."""
-    with translating_errors(directories[0].parent):
-        groups = [group_directory.select_directories(directory, None) for directory in directories]
-        for number in sorted(set().union(*groups)):
-            upgrade.catch_up(of_node[number] for of_node in groups if number in of_node)
+def catch_up_old_node(directory: Path, peers: Sequence[Path], notify: Callable[[str], None]) -> None:
+    """Give a stopped node of 0.4.0 the changes that only its stopped peers have applied. Raises ClientError."""
+    with translating_errors(directory):
+        for group, group_data in group_directory.select_directories(directory, None).items():
+            if source := upgrade.catch_up(group_data, [group_directory.path(peer, group) for peer in peers]):
+                notify(f"{group_data} had not applied the last changes of KeelFS 0.4.0, and got the state of {source}")
 
 
 def check_settings(directory: Path, settings: NodeSettings) -> None:

@@ -23,7 +23,7 @@ from typing import Final, Self
 
 from keelfs.admin.node import group_directory, groups, joining, local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
-from keelfs.admin.node.node_directory import catch_up_old_nodes, found_new_cluster, is_node
+from keelfs.admin.node.node_directory import catch_up_old_node, found_new_cluster, is_node
 from keelfs.admin.node.processes import interrupt, stop_child, stop_holders
 from keelfs.admin.volume.formatting import TRASH_DAYS, find_volume, set_up_volume
 from keelfs.base.background import spawn
@@ -138,10 +138,11 @@ class Supervisor:
         if not existing:
             found_new_cluster(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
             existing = [plan.nodes[0]]
-        try:
-            catch_up_old_nodes([plan.data(node) for node in existing])
-        except ClientError as error:  # not fatal, because a majority may start anyway
-            self._remark(f"warning: {error}")
+        for node in existing:
+            try:
+                catch_up_old_node(plan.data(node), [plan.data(peer) for peer in existing if peer != node], self._remark)
+            except ClientError as error:  # not fatal, because a majority may start anyway
+                self._remark(f"warning: {error}")
         self._start_nodes(existing)
         with self.admin() as client:
             self._await_leader(client)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import itertools
 import json
 import os
 import random
@@ -26,6 +25,7 @@ from keelfs.admin.node.node_directory import mirror_source, state_index
 from keelfs.core import codec, keys
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.hard_state import HardStateFile
 from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.record import DATA
 from keelfs.raft.log.recovery import read_entries
@@ -40,6 +40,7 @@ pytestmark = pytest.mark.full
 ADVICE = "see 'From 0.4.0' in docs/operations/upgrade.md"
 #: user::rwx user:1001:r-x group::r-x mask::r-x other::---
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 1001, 4, 5, -1, 16, 5, -1, 32, 0, -1)
+ATTEMPTS = 30
 SIZES = {"empty": 0, "inline": 100, "block": 300_000, "large": 9_000_000}
 
 
@@ -332,17 +333,25 @@ def unapplied(cluster: LocalCluster, group: int = 1) -> list[str]:
     return [name for name, path in paths.items() if last_change(path) > state_index(path)]
 
 
+def stop_with_followers_behind(cluster: LocalCluster, old: Path) -> dict[str, object]:
+    """Run 0.4.0 until `keelfs down` leaves a follower that has not applied a change. Returns the files."""
+    for attempt in range(ATTEMPTS):  # a follower may happen to learn of the commit in time
+        run_old(old, cluster, "up", "-d", "--nodes", 3, cluster.directory, cluster.mountpoint)
+        (cluster.mountpoint / str(attempt)).write_bytes(random.Random(attempt).randbytes(300_000))
+        files = tree(cluster.mountpoint)
+        run_old(old, cluster, "down", cluster.directory)
+        if 0 < len(unapplied(cluster)) < 3:
+            return files
+    pytest.fail("the followers were never behind")
+
+
 @pytest.mark.timeout(600)
 def test_keelfs_up_starts_followers_that_had_not_applied_the_last_change(local: LocalCluster, old: Path) -> None:
     """Regression: `keelfs down` stops the nodes right after the mount's detach, and the followers were refused."""
-    for attempt in itertools.count():  # a follower may happen to learn of the commit in time
-        run_old(old, local, "up", "-d", "--nodes", 3, local.directory, local.mountpoint)
-        (local.mountpoint / str(attempt)).write_bytes(random.Random(attempt).randbytes(300_000))
-        before = tree(local.mountpoint)
-        run_old(old, local, "down", local.directory)
-        if 0 < len(unapplied(local)) < 3:
-            break
-    assert "warning" not in local.run("up", "-d", local.directory, local.mountpoint).stderr
+    before = stop_with_followers_behind(local, old)
+    said = local.run("up", "-d", local.directory, local.mountpoint).stderr
+    assert "got the state of" in said
+    assert "warning" not in said
     local.await_health(0)
     assert tree(local.mountpoint) == before
     local.ok("cluster", "verify")
@@ -350,11 +359,30 @@ def test_keelfs_up_starts_followers_that_had_not_applied_the_last_change(local: 
 
 
 @pytest.mark.timeout(600)
-def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_each_group(local: LocalCluster, old: Path) -> None:
+def test_a_follower_catches_up_despite_a_failed_start_and_a_damaged_peer(local: LocalCluster, old: Path) -> None:
+    """Regression: one unreadable node kept all from catching up, and a node that had started once was no source any more."""
+    before = stop_with_followers_behind(local, old)
+    follower = unapplied(local)[0]
+    damaged = min({"n1", "n2", "n3"} - {follower}, key=lambda name: state_index(local.data(name)))
+    (local.data(damaged) / "state/data.mdb").unlink()
+    (state := local.data(follower) / "state/data.mdb").rename(aside := local.home / "aside")
+    assert local.run("up", "-d", local.directory).returncode
+    aside.replace(state)
+    said = local.run("up", "-d", local.directory, local.mountpoint).stderr
+    assert f"warning: {damaged} does not start" in said
+    assert tree(local.mountpoint) == before
+    local.ok("down", local.directory)
+
+
+@pytest.mark.timeout(600)
+def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_another_group(local: LocalCluster, old: Path) -> None:
+    def term(name: str) -> int:
+        return HardStateFile(RealDisk(), str(group_directory.path(local.data(name), 2))).state.term
+
     run_old(old, local, "up", "-d", "--nodes", 3, "--groups", 2, local.directory)
     url = local_plan.load(local.directory).url.replace("/main", "/second")
     run_old(old, local, "format", url, "--store", f"file://{local.home}/second", "--group", 2)
-    for attempt in itertools.count():  # a checkpoint may happen to include the last change
+    for attempt in range(ATTEMPTS):  # a checkpoint may happen to include the last change
         run_old(old, local, "snapshot", "create", url, f"before{attempt}")
         for group in (2, 1):
             os.kill(processes.holder(group_directory.lock(group_directory.path(local.data("n3"), group))), signal.SIGKILL)
@@ -364,7 +392,10 @@ def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_each_group(local
         if "n3" in unapplied(local, 2) and all(len(unapplied(local, group)) < 3 for group in (1, 2)):
             break
         run_old(old, local, "up", "-d", local.directory)
-    assert "warning" not in local.run("up", "-d", local.directory).stderr
+    assert term("n3") < term("n1")
+    said = local.run("up", "-d", local.directory).stderr
+    assert "n3/groups/2 had not applied" in said
+    assert "warning" not in said
     local.await_health(0)
     local.ok("cluster", "transfer", "--group", 2, "--to", "n3")
     assert f"after{attempt}" in local.ok("snapshot", "list", url)
