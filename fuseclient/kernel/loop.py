@@ -66,7 +66,7 @@ from keelfs.fuseclient.kernel.routes import (
     reply_keeping_name,
     routes,
 )
-from keelfs.fuseclient.kernel.size_resets import is_positioned, sets_size
+from keelfs.fuseclient.kernel.size_resets import sets_size
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
@@ -498,7 +498,7 @@ class KernelDriver:
         # Join a reset even if the last writer has gone. During a round, the reset's lookup could not be voided.
         if ctx.operations.io.size_for_writers(ino) is None and not ctx.resets.is_under_way(ino):
             return None
-        return ctx.resets.hold_read(ino, lambda: self._has_pending(ino, Opcode.WRITE))
+        return ctx.resets.hold_read(ino, lambda: bool(self._pending_of(ino, Opcode.WRITE)))
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -581,11 +581,13 @@ class KernelDriver:
             if attr is None or attr.ino not in self._old_sizes:
                 continue
             has_handle = route.opcode == Opcode.GETATTR and request.getattr_flags & p.GETATTR_FH
-            may_seek = has_handle and is_positioned(request.fh) and not self._has_pending(attr.ino, Opcode.WRITE)
-            self._ctx.resets.void_smaller_size(attr, is_read=self._has_pending(attr.ino, Opcode.READ), may_seek=may_seek)
+            fh = request.fh if has_handle and not self._pending_of(attr.ino, Opcode.WRITE) else None
+            reads = self._pending_of(attr.ino, Opcode.READ)
+            read_end = max((read.offset + read.size for read in reads if not read.is_direct), default=0)
+            self._ctx.resets.void_smaller_size(attr, read_end, fh)
 
-    def _has_pending(self, ino: int, opcode: Opcode) -> bool:
-        return any(pending.ino == ino and pending.route.opcode == opcode for pending in self._pending.values())
+    def _pending_of(self, ino: int, opcode: Opcode) -> list[Any]:
+        return [pending.request for pending in self._pending.values() if pending.ino == ino and pending.route.opcode == opcode]
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
         """Answer a request whose operation has failed."""

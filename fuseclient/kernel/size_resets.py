@@ -64,12 +64,7 @@ def sets_size(r: codec.SetAttr) -> bool:
     return bool(r.valid & FATTR_SIZE) or is_reset(r)
 
 
-def is_positioned(fh: int) -> bool:
-    """Whether a handle was opened to write at its position."""
-    return flags_of(fh) & (os.O_ACCMODE | os.O_APPEND) in (os.O_WRONLY, os.O_RDWR)
-
-
-def _is_transient(failure: OSError | subprocess.SubprocessError) -> bool:
+def _is_transient(failure: Exception) -> bool:
     """Whether another child may succeed where one has failed."""
     if isinstance(failure, subprocess.CalledProcessError):
         return failure.returncode < 0 or failure.returncode in _TRANSIENT_ERRNOS  # a signal, or the errno of utime(2)
@@ -118,22 +113,31 @@ class SizeResets:
         self._resets.pop(ino, None)
         return self._operations.attributes.getattr(ino, _FOR_A_WRITER)
 
-    def void_smaller_size(self, attr: Attr, *, is_read: bool, may_seek: bool) -> None:
+    def void_smaller_size(self, attr: Attr, read_end: int, fh: int | None) -> None:
         """Make the kernel ignore a smaller size in an answer, if a READ is or may soon be waiting for a reset.
 
         The caller would wait for the READ's page, and then clear it from that size on, although the file has grown meanwhile
         (truncate_pagecache in fuse_change_attributes). The caller of a LOOKUP may also have locked the mount's root.
 
-        `may_seek` means that the caller could be a writer's lseek(2), which locks the inode. That call gets the size, or its
-        next write would leave a hole. No append can run meanwhile, and the READs give up.
+        `read_end` is how far the pending READs of pages reach. `fh` is the handle of a GETATTR, unless a WRITE is pending.
         """
-        ino = attr.ino
-        if size_of(attr) >= self._notifier.ends.old_sizes.get(ino, 0) or ino in self.impossible:
+        ino, size = attr.ino, size_of(attr)
+        if size >= self._notifier.ends.old_sizes.get(ino, 0) or ino in self.impossible:
             return
-        if ino not in self._resets and not (is_read and self._operations.io.size_for_writers(ino) is not None):
+        if ino not in self._resets and (read_end <= size or self._operations.io.size_for_writers(ino) is None):
             return
-        if not may_seek or self._files.start_barrier(ino) is None:
+        # A writer's seek gets the size, or its next write would leave a hole. No append runs meanwhile, and the READs give up.
+        if fh is None or not self._is_seeking(ino, fh):
             self._notifier.void_answers(ino)
+
+    def _is_seeking(self, ino: int, fh: int) -> bool:
+        """Whether a GETATTR comes from the lseek(2) of a handle that writes at its position. That call locks the inode.
+
+        read(2) sends the same request without the lock, which another writer may then hold.
+        """
+        mode = flags_of(fh) & (os.O_ACCMODE | os.O_APPEND)
+        is_only_writer = mode == os.O_RDWR and self._operations.io.writer_count(ino) == 1
+        return (mode == os.O_WRONLY or is_only_writer) and self._files.start_barrier(ino) is not None
 
     def forget(self, inodes: Iterable[int]) -> None:
         self.impossible.difference_update(inodes)
@@ -182,7 +186,7 @@ class SizeResets:
         self._names.add(reset.name)
         try:
             await self._files.run_child(_PROGRAM, ino, reset.name)
-        except (OSError, subprocess.SubprocessError) as failure:
+        except (OSError, subprocess.SubprocessError, RuntimeError) as failure:  # the last if no thread can start
             log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
             reset.has_failed = self._resets.get(ino) is reset
             if reset.has_failed and not _is_transient(failure):

@@ -270,6 +270,9 @@ class IoOperations(Protocol):
     def size_for_writers(self, ino: int) -> int | None:
         """Return a file's size on this mount, or None if no handle can write it."""
 
+    def writer_count(self, ino: int) -> int:
+        """Return how many handles on this mount can write a file."""
+
     def note_extended(self, ino: int, end: int) -> None:
         """Record that the kernel gets an answer after which its size is at least `end`.
 

@@ -580,6 +580,10 @@ class FileIo:
         file = self._files.get(ino)
         return file.size if file is not None and file.opens > file.readers else None
 
+    def writer_count(self, ino: int) -> int:
+        file = self._files.get(ino)
+        return 0 if file is None else file.opens - file.readers
+
     def note_extended(self, ino: int, end: int) -> None:
         file = self._files.get(ino)
         if file is not None and file.in_kernel is not None:

@@ -321,6 +321,9 @@ class ToyFilesystem:
     def size_for_writers(self, ino: int) -> int | None:
         return None
 
+    def writer_count(self, ino: int) -> int:
+        return 0
+
     def note_extended(self, ino: int, end: int) -> None:
         pass
 

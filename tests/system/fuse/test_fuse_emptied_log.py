@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -230,14 +231,29 @@ def test_a_read_of_an_emptied_log_ends_if_the_log_is_replaced_or_closed(cluster:
             assert calls[0].result() in (b"", errno.EINTR)
 
 
+@contextlib.contextmanager
+def slow_read(cluster: Cluster, path: Path, size: int) -> Iterator[None]:
+    """Create a file of a unique size, and keep a direct READ of it pending on the mount of `path`."""
+    (cluster.mountpoint / path.name).write_bytes(b"x" * size)
+    [block] = [stored for stored in cluster.objects() if stored.name.endswith(f"_{size}")]
+    block.rename(aside := block.with_name("aside"))
+    os.mkfifo(block)  # reading the object now blocks
+    with open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as reader, ThreadPoolExecutor(1) as threads:
+        thread = Path(f"/proc/self/task/{threads.submit(threading.get_native_id).result()}")
+        reading = threads.submit(reader.read, 4096)
+        try:
+            wait_for(lambda: re.search("request_wait_answer|fuse_direct", wait_channel(thread)), "the READ")
+            yield
+            assert not reading.done()
+        finally:
+            with open(block, "r+b", buffering=0):  # releases the mount's open of the FIFO
+                aside.replace(block)
+
+
 @pytest.mark.full
 def test_a_lock_gives_the_kernel_the_smaller_size_while_others_read_the_file(cluster: Cluster, own_mount: Path) -> None:
     """Regression: any pending READ voided the lookup that lowers the size, so RWF_APPEND left a hole."""
     size, path = 100_003, cluster.mountpoint / "locked"
-    path.write_bytes(b"x" * size)
-    [block] = [stored for stored in cluster.objects() if stored.name.endswith(f"_{size}")]
-    block.rename(aside := block.with_name("aside"))
-    os.mkfifo(block)  # reading the object now blocks
 
     def under_lock(fd: int, call: Callable[..., object], *arguments: object) -> None:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -245,23 +261,26 @@ def test_a_lock_gives_the_kernel_the_smaller_size_while_others_read_the_file(clu
         fcntl.flock(fd, fcntl.LOCK_UN)
 
     with (
+        slow_read(cluster, own_mount / path.name, size),
         open(own_mount / path.name, "r+b") as here,
         open(path, "r+b") as there,
-        open(os.open(here.name, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as reader,
-        ThreadPoolExecutor(1) as threads,
     ):
-        thread = Path(f"/proc/self/task/{threads.submit(threading.get_native_id).result()}")
-        reading = threads.submit(reader.read, 4096)
-        try:
-            wait_for(lambda: re.search("request_wait_answer|fuse_direct", wait_channel(thread)), "the READ")
-            under_lock(here.fileno(), os.pwrite, RECORD * 8, size)
-            under_lock(there.fileno(), os.ftruncate, size)
-            under_lock(here.fileno(), os.pwritev, [RECORD], -1, os.RWF_APPEND)
-            assert not reading.done()
-        finally:
-            with open(block, "r+b", buffering=0):  # releases the mount's open of the FIFO
-                aside.replace(block)
+        under_lock(here.fileno(), os.pwrite, RECORD * 8, size)
+        under_lock(there.fileno(), os.ftruncate, size)
+        under_lock(here.fileno(), os.pwritev, [RECORD], -1, os.RWF_APPEND)
     assert path.stat().st_size == size + len(RECORD)
+
+
+@pytest.mark.full
+def test_a_new_appender_finds_the_smaller_end_during_a_read_that_needs_no_reset(cluster: Cluster, own_mount: Path) -> None:
+    """Regression: any pending READ voided all answers with the smaller size, so a new descriptor still had the old end."""
+    size, path = 100_005, own_mount / "slow"
+    with slow_read(cluster, path, size), open(path, "r+b", buffering=0) as writer:
+        os.pwrite(writer.fileno(), RECORD * 8, size)
+        os.fsync(writer)
+        os.truncate(cluster.mountpoint / path.name, size)
+        with open(path, "ab") as appender:
+            assert appender.tell() == size
 
 
 @pytest.mark.full

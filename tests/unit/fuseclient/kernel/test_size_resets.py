@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
 
@@ -32,8 +33,9 @@ def resets_with(run_child: AsyncMock) -> SizeResets:
         subprocess.CalledProcessError(-signal.SIGKILL, "python"),
         subprocess.CalledProcessError(errno.EIO, "python"),
         subprocess.TimeoutExpired("python", 10),
+        RuntimeError("can't start new thread"),
     ],
-    ids=["fork", "pipe", "killed", "outage", "timeout"],
+    ids=["fork", "pipe", "killed", "outage", "timeout", "thread"],
 )
 async def test_a_transient_failure_costs_one_read_and_leaves_resets_possible(failure: Exception) -> None:
     """Regression: after one failed fork, readers of an open log could get zeros at each later rotation."""
@@ -84,3 +86,17 @@ async def test_a_read_releases_its_page_if_the_root_stays_locked(monkeypatch: py
     root.set_result(None)
     await resets._resets[INO].child
     assert raised.value.errno == errno.EINTR
+
+
+@pytest.mark.parametrize(
+    ("access", "writer_count", "is_voided"),
+    [(os.O_WRONLY, 2, False), (os.O_RDWR, 1, False), (os.O_RDWR, 2, True), (os.O_RDONLY, 1, True)],
+)
+def test_only_a_seek_gets_the_smaller_size_of_a_locked_file(access: int, writer_count: int, is_voided: bool) -> None:
+    """Regression: a read through O_RDWR passed for a seek while an appender held the lock, and then cleared appended data."""
+    notifier, operations = MagicMock(ends=MagicMock(old_sizes={INO: 14_000})), MagicMock()
+    operations.io.writer_count.return_value = writer_count
+    attr = MagicMock(ino=INO)
+    with patch.object(size_resets, "size_of", return_value=700):
+        SizeResets(notifier, operations).void_smaller_size(attr, read_end=4096, fh=access)
+    assert notifier.void_answers.called == is_voided
