@@ -125,7 +125,10 @@ class Attributes:
         if handle is None or not handle.writable:
             return answer
         in_kernel = self._cache.kernel_file(handle.file)
-        return answer if in_kernel is None else _with_size_raised(answer, handle.file, in_kernel)
+        # A read sends this request too, but without the inode's lock, so the new size could race with an append.
+        if in_kernel is None or (_may_read(fh) and in_kernel.has_had_appends):
+            return answer
+        return _with_size_raised(answer, handle.file, in_kernel)
 
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""

@@ -196,6 +196,10 @@ class KernelFile:
         self.write_due_s = asyncio.get_running_loop().time() + _WRITE_DUE_S
 
     @property
+    def has_had_appends(self) -> bool:
+        return self.appended_end >= 0
+
+    @property
     def is_exposed(self) -> bool:
         return self.exposure is not None and not self.exposure.done()
 

@@ -1,0 +1,28 @@
+"""Which GETATTRs through a writer's handle raise the kernel's size first."""
+
+from __future__ import annotations
+
+import os
+from unittest.mock import MagicMock
+
+import pytest
+
+from keelfs.base.tasks import result_of
+from keelfs.client.files.attributes import Attributes
+from keelfs.client.files.kernel_file import KernelFile
+
+INO = 7
+
+
+@pytest.mark.parametrize(
+    ("access", "has_appends", "is_raised"), [(os.O_RDWR, False, True), (os.O_WRONLY, True, True), (os.O_RDWR, True, False)]
+)
+async def test_a_read_does_not_raise_the_size_beside_an_appender(access: int, has_appends: bool, is_raised: bool) -> None:
+    """Regression: readers of a log that this mount appended to and another emptied got zeros, once in about 1,500 times."""
+    in_kernel = KernelFile(kernel := MagicMock(dropped=lambda ino: None), INO)
+    if has_appends:
+        in_kernel.note_append(0, 700, 0, os.O_APPEND | os.O_DIRECT)
+    cache = MagicMock(always_asks=False, kernel_file=lambda file: in_kernel)
+    cache.handles.files = {access: MagicMock(writable=True, file=MagicMock(size=700))}
+    await result_of(Attributes(cache, MagicMock(), lambda: 0.0, acl=True).getattr(INO, access))
+    assert kernel.raise_size.called == is_raised
