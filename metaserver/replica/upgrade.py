@@ -85,8 +85,9 @@ def _install_state(source: Path, directory: Path) -> None:
     with _state(source, readonly=True) as newer, _state(directory, readonly=False) as state:
         with _log(source, newer.index, RaftLogOptions()) as source_log:
             index, term, membership = newer.index, source_log.term_at(newer.index), source_log.membership_at(newer.index)
-        with _log(directory, state.index, RaftLogOptions()) as raft_log:
+        with _log(directory, state.index, RaftLogOptions()) as raft_log, contextlib.ExitStack() as stack:
             incoming = state.receive(index, newer.digest)
+            stack.callback(incoming.discard)
             incoming.add_copy(newer.reader().copy(), ())
             incoming.finish()
             if term > raft_log.term:

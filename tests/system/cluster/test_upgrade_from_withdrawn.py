@@ -333,6 +333,12 @@ def unapplied(cluster: LocalCluster, group: int = 1) -> list[str]:
     return [name for name, path in paths.items() if last_change(path) > state_index(path)]
 
 
+def has_applied_all(cluster: LocalCluster, group: int = 1) -> bool:
+    """Whether one stopped node has applied the changes in all logs."""
+    paths = [group_directory.path(cluster.data(name), group) for name in ("n1", "n2", "n3")]
+    return max(map(state_index, paths)) >= max(map(last_change, paths))
+
+
 def stop_with_followers_behind(cluster: LocalCluster, old: Path) -> dict[str, object]:
     """Run 0.4.0 until `keelfs down` leaves a follower that has not applied a change. Returns the files."""
     for attempt in range(ATTEMPTS):  # a follower may happen to learn of the commit in time
@@ -340,7 +346,7 @@ def stop_with_followers_behind(cluster: LocalCluster, old: Path) -> dict[str, ob
         (cluster.mountpoint / str(attempt)).write_bytes(random.Random(attempt).randbytes(300_000))
         files = tree(cluster.mountpoint)
         run_old(old, cluster, "down", cluster.directory)
-        if 0 < len(unapplied(cluster)) < 3:
+        if unapplied(cluster) and has_applied_all(cluster):
             return files
     pytest.fail("the followers were never behind")
 
@@ -389,9 +395,11 @@ def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_another_group(lo
         run_old(old, local, "cluster", "transfer", "--group", 2)
         run_old(old, local, "snapshot", "create", url, f"after{attempt}")
         run_old(old, local, "down", local.directory)
-        if "n3" in unapplied(local, 2) and all(len(unapplied(local, group)) < 3 for group in (1, 2)):
+        if "n3" in unapplied(local, 2) and has_applied_all(local, 1) and has_applied_all(local, 2):
             break
         run_old(old, local, "up", "-d", local.directory)
+    else:
+        pytest.fail("n3 was never behind")
     assert term("n3") < term("n1")
     said = local.run("up", "-d", local.directory).stderr
     assert "n3/groups/2 had not applied" in said
