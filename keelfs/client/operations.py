@@ -271,7 +271,7 @@ class IoOperations(Protocol):
         """Return a file's size on this mount, or None if no handle can write it."""
 
     def writer_count(self, ino: int) -> int:
-        """Return how many handles on this mount can write a file."""
+        """Return how many handles on this mount can write a file, plus the running calls that keep it open."""
 
     def note_extended(self, ino: int, end: int) -> None:
         """Record that the kernel gets an answer after which its size is at least `end`.

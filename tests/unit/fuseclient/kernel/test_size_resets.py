@@ -15,7 +15,8 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel import size_resets
-from keelfs.fuseclient.kernel.protocol import ROOT_ID
+from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.protocol import ROOT_ID, Opcode
 from keelfs.fuseclient.kernel.size_resets import SizeResets
 
 INO = 7
@@ -99,4 +100,28 @@ def test_only_a_seek_gets_the_smaller_size_of_a_locked_file(access: int, writer_
     attr = MagicMock(ino=INO)
     with patch.object(size_resets, "size_of", return_value=700):
         SizeResets(notifier, operations).void_smaller_size(attr, read_end=4096, fh=access)
+    assert notifier.void_answers.called == is_voided
+
+
+@pytest.mark.parametrize(
+    ("name", "read_bytes", "is_direct", "is_voided"),
+    [
+        (b"log", 8192, False, True),
+        (b"log", 4096, False, False),
+        (b"log", 8192, True, False),
+        (b"of a lock", 8192, False, False),
+    ],
+)
+def test_a_lookup_is_voided_only_for_a_read_of_pages_beyond_the_new_end(
+    name: bytes, read_bytes: int, is_direct: bool, is_voided: bool
+) -> None:
+    """The lookup by which a lock lowers the size is never voided, or RWF_APPEND would leave a hole."""
+    notifier = MagicMock(ends=MagicMock(old_sizes={INO: 14_000}))
+    driver = MagicMock(_old_sizes=notifier.ends.old_sizes)
+    driver._ctx = MagicMock(aliases={b"of a lock": INO}, resets=SizeResets(notifier, MagicMock()))
+    driver._pending_of.return_value = [MagicMock(offset=0, size=read_bytes, is_direct=is_direct)]
+    request = MagicMock()
+    request.name = name
+    with patch.object(size_resets, "size_of", return_value=4096):
+        KernelDriver._void_smaller_sizes(driver, MagicMock(opcode=Opcode.LOOKUP), request, MagicMock(ino=INO))
     assert notifier.void_answers.called == is_voided
