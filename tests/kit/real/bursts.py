@@ -12,6 +12,7 @@ from typing import Final
 from tests.kit.real.file_calls import KEEP_SIZE, fallocate
 from tests.kit.syscalls import copy_file_range
 
+PREALLOCATED_BYTES: Final = 5000  # less than some files have, and more than others
 _COPIED_NAMES: Final = ("renamed", "unpacked", "copied")
 
 
@@ -84,7 +85,7 @@ def _make_below(directory: Path, data: bytes) -> None:
 def _write(path: Path, data: bytes) -> None:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
     try:
-        fallocate(fd, KEEP_SIZE, 0, 5000)  # less than some files have, and more than others
+        fallocate(fd, KEEP_SIZE, 0, PREALLOCATED_BYTES)
         assert os.write(fd, data) == len(data)
     finally:
         os.close(fd)

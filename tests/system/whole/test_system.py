@@ -75,6 +75,13 @@ def test_each_slow_policy_action_agrees_with_the_model(home: Path) -> None:
 
 
 @pytest.mark.full
+def test_the_model_of_usage_allows_for_space_beyond_a_files_end(home: Path) -> None:
+    """The small files of a burst are preallocated with FALLOC_FL_KEEP_SIZE."""
+    (run := Run(home, seed=1, watches_backups=False)).play(in_order(*[files.burst] * 12, *[policies.compare_reports] * 4))
+    assert run.count("compared in")
+
+
+@pytest.mark.full
 def test_either_site_alone_has_everything_after_switchovers(home: Path) -> None:
     acts = upkeep.move_volume, *sites.SLOW, upkeep.collect_garbage, backups.back_up, backups.restore_backup, policies.expire
     (run := Run(home, seed=3)).play(in_order(*acts))

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from tests.kit.real.bursts import PREALLOCATED_BYTES
 from tests.kit.waiting import wait_for
 from tests.system.whole import expiry
 from tests.system.whole.ages import DAY_NS, SKIP_NS
@@ -387,7 +388,8 @@ def _compare_find(step: Step, directory: Place, conditions: Conditions) -> None:
 def _compare_usage(step: Step, area: Place) -> None:
     """Compare `keelfs usage` with the model.
 
-    The model gives only bounds for the bytes, because file systems allocate space differently.
+    The model gives only bounds for the bytes, because file systems allocate space differently. Any file may be a clone of one
+    that a burst has preallocated beyond its end, and the model's copies do not show that.
     """
     model, (by, key) = step.model, step.pick([("user", "st_uid"), ("group", "st_gid")])
     inodes = {(model.top / place).lstat().st_ino: model.top / place for place in (area, *model.below([area]))}
@@ -397,7 +399,8 @@ def _compare_usage(step: Step, area: Place) -> None:
         counts[owner] += not path.is_dir()
         min_bytes[owner] += len(data) - data.count(0)
         has_extra_block = path.is_symlink() or bool(os.listxattr(path))
-        max_bytes[owner] += (math.ceil(len(data) / 4096) + has_extra_block) * 4096
+        allocated = max(len(data), PREALLOCATED_BYTES) if is_regular(path) else 0
+        max_bytes[owner] += (math.ceil(allocated / 4096) + has_extra_block) * 4096
     rows = json.loads(step.command("usage", step.target(area), "--by", by, "--json"))["rows"]
     assert Counter({row["id"]: row["files"] for row in rows}) == counts, f"usage has {rows}, and the model {counts} files"
     assert all(min_bytes[row["id"]] <= row["bytes"] <= max_bytes[row["id"]] for row in rows), (
