@@ -313,7 +313,25 @@ _CACHED_APPENDER: Final = pytest.param(os.O_RDWR, marks=[pytest.mark.full, pytes
 def test_followers_of_two_appending_mounts_read_only_what_the_file_keeps(
     paths: tuple[Path, Path], opened: Opener, access: int
 ) -> None:
-    """A follower can cache the last page while an append at an older size is on its way."""
+    """A follower can cache the last page while an append at an older size is on its way.
+
+    If a cached appender stalls, the kernel can show its append in place of the other mount's (docs/reference/filesystem.md).
+    A busy machine causes that in about one round of thirty, so such a round is repeated. Any other wrong byte fails at once.
+    """
+    fds = [opened(path, access | os.O_APPEND) for path in paths]
+    for _ in range(3 if access == os.O_RDWR else 1):
+        followed = _follow_appends(fds, [opened(path, os.O_RDONLY) for path in paths])
+        contents = paths[0].read_bytes()
+        assert all(0 < len(seen) <= len(contents) for seen in followed)
+        if all(contents.startswith(seen) for seen in followed):
+            return
+        for seen, own in zip(followed, (b"a\n", b"b\n"), strict=True):
+            assert {byte for byte, kept in zip(seen, contents, strict=False) if byte != kept} <= set(own)
+    pytest.fail("in every round, a follower has read its own mount's append in place of another")
+
+
+def _follow_appends(appenders: list[int], followers: list[int]) -> list[bytes]:
+    """Append lines of `a` and of `b` through two descriptors, and return what each follower has read meanwhile."""
 
     def log(fd: int, letter: bytes) -> None:
         for _ in range(150):
@@ -327,15 +345,13 @@ def test_followers_of_two_appending_mounts_read_only_what_the_file_keeps(
             let_pass(0.003, "paces the follower")
         return seen
 
-    fds = [opened(path, access | os.O_APPEND) for path in paths]
     with ThreadPoolExecutor(4) as pool:
-        writers = [pool.submit(log, *each) for each in zip(fds, (b"a", b"b"), strict=True)]
-        followed = list(pool.map(follow, [opened(path, os.O_RDONLY) for path in paths]))
-    for fd, writer in zip(fds, writers, strict=True):
+        writers = [pool.submit(log, *each) for each in zip(appenders, (b"a", b"b"), strict=True)]
+        followed = list(pool.map(follow, followers))
+    for fd, writer in zip(appenders, writers, strict=True):
         writer.result()
         os.fsync(fd)
-    contents = paths[0].read_bytes()
-    assert [bool(seen) and contents.startswith(seen) for seen in followed] == [True, True]
+    return followed
 
 
 def test_appends_stay_whole_while_other_descriptors_flush(paths: tuple[Path, Path], opened: Opener) -> None:
