@@ -49,6 +49,7 @@ _SKIP: Final = {
     ".ruff_cache",
     ".pytest_cache",
     ".hypothesis",
+    "build",
     "dist",
     "peers-state",
     "site-packages",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from keelfs.cli.commands.demo import unpack
 from keelfs.fuseclient.kernel import mount
 from tests.kit.real.zygote import zygote
 from tests.system.cli import short_demo
@@ -33,3 +34,12 @@ def test_demo_explains_why_it_cannot_mount_and_falls_back_to_the_python_api(home
     ):
         assert result in output
     assert "keelfs mount" not in output
+
+
+def test_demo_leaves_out_the_python_that_a_package_build_has_left(tmp_path: Path) -> None:
+    """That Python is newer, so compiling its modules would fail."""
+    (tree := tmp_path / "checkout/build/tree").mkdir(parents=True)
+    (tree / "types.py").write_text("type Name = str\n")
+    (tmp_path / "checkout/kept.py").touch()
+    unpack(tmp_path / "checkout", tmp_path / "copy")
+    assert os.listdir(tmp_path / "copy") == ["kept.py"]
