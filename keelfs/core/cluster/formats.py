@@ -20,9 +20,9 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The oldest format whose rules this release has, and the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
-NEWEST: Final = 10
+NEWEST: Final = 11
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
-LEASED: Final = 10
+LEASED: Final = 11
 #: The format of 0.4.0. Its records are valid in the next format, so such a state counts as having that one (`adopt`).
 WITHDRAWN: Final = 9
 _WITHDRAWN_VALUE: Final = codec.encode_counter(WITHDRAWN)
