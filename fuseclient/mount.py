@@ -224,7 +224,7 @@ async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> M
     # A worker reports its holder's PID, because the session outlasts the worker.
     pid = os.getpid() if config.worker is None else os.getppid()
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    # Without a Router, the mount takes no exclusive leases. A leaseholder answers a change before the servers have it, which
+    # Without a Router, the mount takes no exclusive leases. A leaseholder answers a change before it is in the log, which
     # would break `sync` and `dirsync`.
     router = None if options.sync or options.dirsync else Router
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])

@@ -21,7 +21,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 
-from jepsen import eager_leases, pods
+from jepsen import pods
 from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
@@ -92,7 +92,6 @@ class Hosts:
     caches: tuple[str, ...] = ()  # cache hosts; if there are any, the mounts form a cache group with them
     pods: tuple[str, ...] = ()  # the clients whose mounts are like a pod's; with `subdir`, they have a token
     offer: str = ""  # the older kernel whose features these mounts get (pods.OFFERS)
-    bulk_files: str = "0"  # the number of files that earn a lease (eager_leases.py)
     trash_days: int = 0
     raft_groups: int = 1
     volumes: tuple[Placed, ...] = (Placed(VOLUME, FIRST, ""),)  # each is attached at a junction of the previous one
@@ -133,7 +132,6 @@ class Cluster:
         self._placed = hosts.volumes
         self._subdir = hosts.subdir
         self._pods, self._offer = hosts.pods, hosts.offer
-        self._bulk_files = hosts.bulk_files
         self._trash_days = hosts.trash_days
         self._module = tuple(module)
         self._session_ttl_s = equipment.session_ttl_s
@@ -204,9 +202,8 @@ class Cluster:
         if self._subdir:
             url += f"/{self._subdir}"
             options += ["--tls-cert", self.plan.certs / f"{client}.crt", "--tls-key", self.plan.certs / f"{client}.key"]
-        module = ("-m", eager_leases.__name__, *self._module[1:])
-        env = {**self.plan.client_env, eager_leases.FILES_VARIABLE: self._bulk_files}
-        env["XDG_STATE_HOME"] = str(self.home / f"{client}.state")
+        module = self._module
+        env = {**self.plan.client_env, "XDG_STATE_HOME": str(self.home / f"{client}.state")}
         if client in self._pods:
             module = ("-m", pods.__name__, *module[1:])
             env[pods.OFFER_VARIABLE] = self._offer

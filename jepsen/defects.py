@@ -17,8 +17,6 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any, Final
 
-from jepsen import eager_leases
-
 SERVER: Final = "server"
 MOUNT: Final = "mount"
 _DELAY_S: Final = 0.2
@@ -389,11 +387,6 @@ def ignores_claims() -> None:
     patch(Claims, blocker=lambda *_: 0)
 
 
-def leases_for_all_work() -> None:
-    """Every mkdir and any four changes earn an exclusive lease, which the mount keeps for 5 to 10 s."""
-    eager_leases.lease_after(0)
-
-
 def renames_without_flush() -> None:
     """A leader renames a directory without waiting for the leaseholders below it."""
     from keelfs.metaserver.lease import directory_renames
@@ -461,7 +454,6 @@ _ALL: Final = (
     Defect("ignores-recalls", MOUNT, "coherence", "none", ignores_recalls),
     Defect("sends-backwards", MOUNT, "crash-order", "kill-client", sends_backwards),
     Defect("creates-ahead", MOUNT, "crash-order", "kill-client", creates_ahead),
-    Defect("leases-for-all-work", MOUNT, "checkpoints", "client-power", leases_for_all_work, seconds=180.0),
     Defect("trusts-strangers", MOUNT, "models", "group-impostor", trusts_strangers),
     Defect("trusts-members", MOUNT, "models", "group-liar", trusts_members),
     Defect("waits-for-members", MOUNT, "models", "group-freeze", waits_for_members),

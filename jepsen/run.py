@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen import disk, eager_leases, group, network, pods, worker
+from jepsen import disk, group, network, pods, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, describe_effects
@@ -169,7 +169,6 @@ def hosts(plan: Plan) -> Hosts:
         clients=clients,
         pods=clients[plan.seed % 2 :: 2],
         offer=[*pods.OFFERS][plan.seed // 2 % len(pods.OFFERS)],
-        bulk_files=_bulk_files(plan),
         consistency=consistency,
         preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
@@ -180,13 +179,6 @@ def hosts(plan: Plan) -> Hosts:
         raft_groups=groups,
         volumes=tuple(Placed(name, 1 + index % groups, path) for index, (name, path) in enumerate(places.items(), first)),
     )
-
-
-def _bulk_files(plan: Plan) -> str:
-    """Return the number of files that earn a lease. With a few, mounts keep changing between both ways of working."""
-    if plan.workload in WITH_JOB:
-        return eager_leases.PRODUCT
-    return "8" if plan.seed % 3 == 2 and not plan.defect else "0"
 
 
 @dataclass

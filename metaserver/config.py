@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.exit_codes import ServerExitCode
+from keelfs.base.process_ids import machine_number
 from keelfs.metaserver.errors import MetaserverError
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ class ServerConfig:
     # Returns the level and the worst problem of the mirror at this node's admin address, for its source. Blocks.
     judge: Callable[[ServerConfig, str], tuple[str, str]] | None = None
     buckets: Buckets | None = None  # for volumes with presigned URLs
+    machine: int = field(default_factory=machine_number)
 
     def validate(self) -> None:
         """Reject a configuration that cannot work or is not safe. Raises ServerError."""

@@ -378,6 +378,7 @@ class Server:
     async def _drain_writes(self) -> None:
         leader_state = self.leader_state
         if leader_state is not None:
+            self._leadership.before_handover()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.config.stop_grace_s):
                     await leader_state.writes.stop()

@@ -176,6 +176,7 @@ class ClientFrame(_message.Message):
     LINK_FIELD_NUMBER: _builtins.int
     TUNNEL_FIELD_NUMBER: _builtins.int
     WITHDRAWN_FIELD_NUMBER: _builtins.int
+    EARLY_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     """All changes up to this seq have been answered."""
     detach: _builtins.bool
@@ -232,6 +233,12 @@ class ClientFrame(_message.Message):
         replaces the previous list. Those that have not been executed yet are refused with ECANCELED.
         """
 
+    @_builtins.property
+    def early(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Encoded Requests: the changes that the client has just made under exclusive leases, in order, each with all its data. The
+        leader holds them in memory until `requests` bring the same changes, and otherwise logs them itself.
+        """
+
     def __init__(
         self,
         *,
@@ -255,10 +262,11 @@ class ClientFrame(_message.Message):
         link: _builtins.bool = ...,
         tunnel: _builtins.bytes = ...,
         withdrawn: _abc.Iterable[_builtins.int] | None = ...,
+        early: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaving", b"leaving", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "reported", b"reported", "requests", b"requests", "rests", b"rests", "returned", b"returned", "returned_all", b"returned_all", "standby", b"standby", "tunnel", b"tunnel", "withdrawn", b"withdrawn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "early", b"early", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaving", b"leaving", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "reported", b"reported", "requests", b"requests", "rests", b"rests", "returned", b"returned", "returned_all", b"returned_all", "standby", b"standby", "tunnel", b"tunnel", "withdrawn", b"withdrawn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -323,6 +331,7 @@ class Attach(_message.Message):
     DELEGATION_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol, which is 2."""
     volume: _builtins.str
@@ -373,6 +382,8 @@ class Attach(_message.Message):
     """The highest ServerFrame.position that the client has had, also in earlier sessions. If the state's history lacks it, a
     resumed session ends with "gone-back", and a new one gets Attached.gone_back.
     """
+    machine: _builtins.int
+    """Identifies the client's machine. Only a client that waits for early replies sets it, and no other gets exclusive leases."""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes that a resumed session has open."""
@@ -415,10 +426,11 @@ class Attach(_message.Message):
         delegation: Global___Delegation | None = ...,
         pid_namespace: _builtins.int = ...,
         position: _builtins.bytes = ...,
+        machine: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "position", b"position", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "machine", b"machine", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "pid_namespace", b"pid_namespace", "position", b"position", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "stateless", b"stateless", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -632,6 +644,9 @@ class ServerFrame(_message.Message):
     RENEWED_FIELD_NUMBER: _builtins.int
     HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    DECLINED_FIELD_NUMBER: _builtins.int
+    LOGGED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """On relayed streams: a changelog index whose state includes everything in this frame."""
     notice: _builtins.int
@@ -644,6 +659,12 @@ class ServerFrame(_message.Message):
     """With `renewed`, to a proxy: the session has neither exclusive leases nor late changes."""
     position: _builtins.bytes
     """With answers or a granted lock: the volume's position in history, as 16 bytes. A later one compares as greater."""
+    held: _builtins.int
+    """An early reply: the leader has all changes up to this number (ClientFrame.early)."""
+    declined: _builtins.bool
+    """A change gets no early reply, so its caller has to wait for the log."""
+    logged: _builtins.int
+    """The leader has itself logged the changes up to this number."""
     @_builtins.property
     def attached(self) -> Global___Attached:
         """Only in the first frame of a stream, and alone."""
@@ -673,10 +694,13 @@ class ServerFrame(_message.Message):
         renewed: _builtins.bool = ...,
         holds_nothing: _builtins.bool = ...,
         position: _builtins.bytes = ...,
+        held: _builtins.int = ...,
+        declined: _builtins.bool = ...,
+        logged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end", "holds_nothing", b"holds_nothing", "index", b"index", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "position", b"position", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "declined", b"declined", "end", b"end", "held", b"held", "holds_nothing", b"holds_nothing", "index", b"index", "logged", b"logged", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "position", b"position", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,6 +923,7 @@ class Request(_message.Message):
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
     LOAD_ENTRIES_FIELD_NUMBER: _builtins.int
     RESERVE_HEADROOM_FIELD_NUMBER: _builtins.int
+    LOG_HELD_FIELD_NUMBER: _builtins.int
     ROTATE_LEASE_FIELD_NUMBER: _builtins.int
     REPORT_OWNER_FIELD_NUMBER: _builtins.int
     PROBE_STORE_FIELD_NUMBER: _builtins.int
@@ -949,6 +974,8 @@ class Request(_message.Message):
     JUDGE_MARKS_FIELD_NUMBER: _builtins.int
     OFFER_MARK_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
+    FIRST_CHANGE_FIELD_NUMBER: _builtins.int
+    LAST_CHANGE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Chosen by the client, and unique among the stream's unanswered requests."""
     seq: _builtins.int
@@ -956,7 +983,9 @@ class Request(_message.Message):
     at_ns: _builtins.int
     """For a change under an exclusive lease: when the client applied it locally. Otherwise 0."""
     after: _builtins.int
-    """The change fails with ECANCELED unless the leased change with this seq, or a later one, has taken effect."""
+    """The change fails with ECANCELED unless the leased change with this seq, or a later one, has taken effect. In
+    ClientFrame.early, it is not a seq but the number of a change.
+    """
     seen: _builtins.int
     """The version (not shifted) up to which the client knew its files. This and the next two fields detect conflicts of late
     changes (metaserver/lease/conflicts.py).
@@ -969,6 +998,12 @@ class Request(_message.Message):
     """The read must not wait for acknowledgements, because those of its own mount may depend on it."""
     ticket: _builtins.bytes
     """Identifies a change across stateless sessions, in 32 bytes. If it has an outcome already, it fails with EALREADY."""
+    first_change: _builtins.int
+    """With `at_ns`: the number of the first change that this request carries. Numbers ascend within a session, with gaps. The
+    request fails with EALREADY if a change with this number, or a higher one, has taken effect.
+    """
+    last_change: _builtins.int
+    """The number of the last change that it carries."""
     @_builtins.property
     def expected_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes to which the change's existing names referred."""
@@ -1060,6 +1095,10 @@ class Request(_message.Message):
     @_builtins.property
     def reserve_headroom(self) -> Global___ReserveHeadroom:
         """Lets a leaseholder charge the quotas of users and groups."""
+
+    @_builtins.property
+    def log_held(self) -> Global___LogHeld:
+        """Makes the leader log the changes that it holds for this session."""
 
     @_builtins.property
     def rotate_lease(self) -> Global___RotateLease:
@@ -1291,6 +1330,7 @@ class Request(_message.Message):
         acquire_lease: Global___AcquireLease | None = ...,
         load_entries: Global___LoadEntries | None = ...,
         reserve_headroom: Global___ReserveHeadroom | None = ...,
+        log_held: Global___LogHeld | None = ...,
         rotate_lease: Global___RotateLease | None = ...,
         report_owner: Global___StoreOwner | None = ...,
         probe_store: Global___ProbeStore | None = ...,
@@ -1341,12 +1381,14 @@ class Request(_message.Message):
         judge_marks: Global___JudgeMarks | None = ...,
         offer_mark: Global___OfferMark | None = ...,
         ticket: _builtins.bytes = ...,
+        first_change: _builtins.int = ...,
+        last_change: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "judge_marks", b"judge_marks", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "judge_marks", b"judge_marks", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "log_held", b"log_held", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "judge_marks", b"judge_marks", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "first_change", b"first_change", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "judge_marks", b"judge_marks", "last_change", b"last_change", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "log_held", b"log_held", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle", "judge_marks", "offer_mark"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "log_held", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle", "judge_marks", "offer_mark"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -2038,6 +2080,23 @@ class ReserveHeadroom(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReserveHeadroom: _TypeAlias = ReserveHeadroom  # noqa: Y015
+
+@_typing.final
+class LogHeld(_message.Message):
+    """Makes the leader log the changes that it holds for this session (ClientFrame.early). Returns `last_change`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogHeld: _TypeAlias = LogHeld  # noqa: Y015
 
 @_typing.final
 class RotateLease(_message.Message):
@@ -4494,6 +4553,7 @@ class Response(_message.Message):
     MARK_POSITION_FIELD_NUMBER: _builtins.int
     UNKNOWN_MARKS_FIELD_NUMBER: _builtins.int
     MARK_TURN_FIELD_NUMBER: _builtins.int
+    LAST_CHANGE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The ID of the request."""
     errno: _builtins.int
@@ -4570,6 +4630,8 @@ class Response(_message.Message):
     """The volume's position, for a new mark. Empty if it has none."""
     mark_turn: Global___MarkTurn.ValueType
     """Whether the client should record the volume's position."""
+    last_change: _builtins.int
+    """The highest Request.last_change of the session that has taken effect."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
         """A page of a directory."""
@@ -4696,10 +4758,11 @@ class Response(_message.Message):
         mark_position: _builtins.bytes = ...,
         unknown_marks: _abc.Iterable[_builtins.bytes] | None = ...,
         mark_turn: Global___MarkTurn.ValueType = ...,
+        last_change: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "mark_position", b"mark_position", "mark_turn", b"mark_turn", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unknown_marks", b"unknown_marks", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "last_change", b"last_change", "lease", b"lease", "lock", b"lock", "losses", b"losses", "mark_position", b"mark_position", "mark_turn", b"mark_turn", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unknown_marks", b"unknown_marks", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4721,6 +4784,7 @@ class Lease(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
     IN_TRASH_FIELD_NUMBER: _builtins.int
+    LAST_CHANGE_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     """The directory."""
     format: _builtins.int
@@ -4735,6 +4799,8 @@ class Lease(_message.Message):
     """The cookie of the last of these names. It is absent if no more follow."""
     in_trash: _builtins.bool
     """The lease allows only removals, and ends with any InvalEntry for the directory."""
+    last_change: _builtins.int
+    """As in Response. Changes under this lease must have higher numbers."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The keys of the records of the directory, its entries, and the files that the lease covers."""
@@ -4760,10 +4826,11 @@ class Lease(_message.Message):
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
         in_trash: _builtins.bool = ...,
+        last_change: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "in_trash", b"in_trash", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "in_trash", b"in_trash", "ino", b"ino", "keys", b"keys", "last_change", b"last_change", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

@@ -176,6 +176,7 @@ class Hello(_message.Message):
     PEER_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol."""
     cluster_id: _builtins.str
@@ -204,6 +205,8 @@ class Hello(_message.Message):
     """Its current address for clients, or empty if unknown."""
     admin: _builtins.str
     """Its current address for administration, or empty if unknown."""
+    machine: _builtins.int
+    """Identifies its machine, or is 0 if unknown."""
     def __init__(
         self,
         *,
@@ -221,10 +224,11 @@ class Hello(_message.Message):
         peer: _builtins.str = ...,
         client: _builtins.str = ...,
         admin: _builtins.str = ...,
+        machine: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "cluster_id", b"cluster_id", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "membership_index", b"membership_index", "name", b"name", "peer", b"peer", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "cluster_id", b"cluster_id", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "machine", b"machine", "membership_index", b"membership_index", "name", b"name", "peer", b"peer", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -167,6 +167,9 @@ class ClusterControl(Protocol):
     #: Called on the loop with True once this node is the leader and its state holds every previously acknowledged entry. Called
     #: with False as soon as it may have lost the leadership; its pending futures have failed by then.
     on_leading: Callable[[bool], None]
+    #: Called before this node gives up the leadership of its own accord. It returns None if the owner has nothing left to
+    #: propose, and otherwise a future that completes when that is so.
+    before_handover: Callable[[], asyncio.Future[None] | None]
 
     @property
     def membership(self) -> Membership: ...
@@ -260,3 +263,4 @@ class PeerProgress:
     state_format: int = 0  # the newest format that the peer's state machine supports; 0 if unknown
     image: ImageProgress | None = None  # only while this node leads
     unfit: bool = False  # the peer should not take over the leadership from this node
+    machine: int = 0  # as of its last connection; 0 if unknown

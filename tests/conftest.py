@@ -94,10 +94,8 @@ def _own_environment() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _lasting_leases() -> Iterator[None]:
-    """Give clients in this process leases for any work, and let them keep those when a busy machine stalls."""
+    """Keep a stall of a busy machine from counting as a pause of the clients in this process, which would cost them leases."""
     with (
-        mock.patch("keelfs.client.lease.bulk_work.BULK_FILES", 0),
-        mock.patch("keelfs.client.lease.bulk_work.PAUSE_S", 3600),
         mock.patch("keelfs.client.lease.demand.IN_A_ROW_S", 3600),
         mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600),
     ):

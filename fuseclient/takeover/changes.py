@@ -2,7 +2,8 @@
 
 A change is recorded with its seq before it is sent. A change under a lease is also recorded before the kernel gets its answer
 (invariant T2). After a takeover, the new worker (the *successor*) resumes the session and sends the changes again with the same
-seqs, so the service applies each exactly once.
+seqs, so the service applies each exactly once. If the service refuses one that had no early reply, the successor forgets it,
+and serves the kernel's request anew.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from keelfs.base.errors import FsError, Refusal
 from keelfs.core.declaration import Successor
 from keelfs.core.operations import changes_with
 from keelfs.fuseclient.takeover import kinds
@@ -86,6 +88,8 @@ class RecordedChanges:
         self.sent: dict[int, RecordedChange] = {}  # by seq
         self.unsent: dict[int, RecordedChange] = {}  # made under a lease; by the id() of the request
         self.loss_slot: int | None = None
+        self.confirmed = 0  # EarlyReplies.confirmed of earlier workers
+        self._confirmed_slot: int | None = None
         self._next_batch: list[pb.Request] = []  # the parts of the next batch
 
     # --- loading
@@ -94,6 +98,10 @@ class RecordedChanges:
         self._drop_session()
         self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head)[:4], self._slots.data(record.slot)))
         self._session_slot = record.slot
+
+    def load_confirmed(self, record: SlotRecord) -> None:
+        (self.confirmed,) = kinds.CONFIRMED_HEAD.unpack(record.head)
+        self._replace_confirmed(record.slot)
 
     def load(self, records: list[SlotRecord]) -> None:
         """Load the changes of earlier workers. Call this after loading the writes and the outcomes."""
@@ -145,6 +153,8 @@ class RecordedChanges:
     def end_session(self) -> dict[int, int]:
         """Drop the session with its changes. Returns the number of the kernel's request for each unanswered seq."""
         self._drop_session()
+        self.confirmed = 0
+        self._replace_confirmed(None)
         uniques = {seq: change.unique for seq, change in self.sent.items()}
         parts = [part for change in self.sent.values() for part in change.parts]
         for change in (*self.sent.values(), *parts, *self.unsent.values()):
@@ -181,6 +191,27 @@ class RecordedChanges:
         change.response = response.SerializeToString()
         if waits:
             self._record(change)
+
+    def note_confirmed(self, number: int) -> None:
+        """Record an early reply. Call this before the kernel gets the answers to the changes up to `number`."""
+        self._replace_confirmed(self._slots.put(kinds.CONFIRMED, self._slots.next_order(), kinds.CONFIRMED_HEAD.pack(number)))
+
+    def _replace_confirmed(self, slot: int | None) -> None:
+        if self._confirmed_slot is not None:
+            self._slots.drop(self._confirmed_slot)
+        self._confirmed_slot = slot
+
+    def skipped(self, request: pb.Request, outcome: FsError | None) -> None:
+        """Drop a change under a lease that the journal does not send. `outcome` is as in early_replies.Outcome."""
+        if (change := self.unsent.pop(id(request), None)) is None:
+            return
+        if isinstance(outcome, Refusal):
+            self._requests.forget(change.unique, self.prefix + change.kind)
+        elif outcome is not None:
+            self._failed(change)
+        elif change.unique in self._requests.open:
+            self._took_effect(change, change.response)
+        self._drop(change)
 
     def join(self, requests: list[pb.Request]) -> None:
         """Note that the next batch is sent in place of these changes from the journal."""

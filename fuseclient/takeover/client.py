@@ -334,6 +334,9 @@ class WorkerSession:
         journal.on_batch = changes.join
         journal.losses.on_reported = changes.loss_reported
         journal.on_set_aside = changes.set_aside
+        journal.on_skipped = changes.skipped
+        journal.early.on_reply = changes.note_confirmed
+        journal.early.confirm(changes.confirmed)
         answers = {id(request): answer for request, answer in self.inherited}
         for change in sorted((*changes.sent.values(), *changes.unsent.values()), key=_journal_position):
             if change.request.at_ns:  # made under a lease, which must not be returned before the service has the change

@@ -29,6 +29,7 @@ UNREPORTED: Final = 130  # a bitmap of inodes whose reads the servers have not r
 CACHED: Final = 131  # a bitmap of inodes that the kernel can read without sending a request
 REQUEST: Final = 132  # a waiting request that the kernel cannot resend. Head: unique, and the wrapped key if it is encrypted
 POSITION: Final = 133  # head: the highest position in history that the volume's sessions were shown
+CONFIRMED: Final = 134  # head: the number up to which the changes under leases have had early replies
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"
@@ -54,5 +55,6 @@ TRIES_HEAD: Final = struct.Struct("<QId")  # unique, blame for crashes (driver.p
 HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique
 LOCK_HEAD: Final = struct.Struct("<QBQQ")  # inode, kind, owner, handle
 PAGE_HEAD: Final = struct.Struct("<Q")  # the number of the page; data: its bitmap
+CONFIRMED_HEAD: Final = struct.Struct("<Q")
 WAIT_HEAD: Final = struct.Struct("<Q")  # seq
 CONDITION_HEAD: Final = struct.Struct("<QQ")  # inode, Request.seen

@@ -105,6 +105,7 @@ class VolumeRecords:
             kinds.WAKING: self._load_waking,
             kinds.CONDITION: self._load_condition,
             kinds.POSITION: self._load_position,
+            kinds.CONFIRMED: self.changes.load_confirmed,
             kinds.UNREPORTED: self.unreported.load,
             kinds.CACHED: self.cached.load,
         }

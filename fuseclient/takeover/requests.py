@@ -118,6 +118,12 @@ class RecordedRequests:
         if is_inherited:
             self.earlier[unique][name] = pb.Response.FromString(response)
 
+    def forget(self, unique: int, name: str) -> None:
+        """Drop the outcome of a change that has not taken effect after all, so that the request makes the change again."""
+        self.take_outcome(unique, name)
+        if name in self.open.get(unique, ()):
+            self._slots.drop(self.open[unique].pop(name))
+
     def take_outcome(self, unique: int, name: str) -> pb.Response | None:
         """Return the outcome of a change that the request made under an earlier worker, or None. Each is returned only once."""
         earlier = self.earlier.get(unique)

@@ -63,13 +63,25 @@ def boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
+def machine_number() -> int:
+    """Return 64 bits that all processes share which would lose power together, also in containers. 0 means unknown."""
+    try:
+        name = os.environ.get("KEELFS_MACHINE") or boot_id()
+    except OSError:
+        return 0
+    return _number_of(name)
+
+
+def _number_of(name: str) -> int:
+    return int.from_bytes(hashlib.blake2b(os.fsencode(name), digest_size=8).digest())
+
+
 def namespace_id() -> int:
     """Return 64 bits that identify our PID namespace among those of all machines, or 0 without /proc."""
     try:
-        name = f"{boot_id()}\n{os.readlink('/proc/self/ns/pid')}".encode()
+        return _number_of(f"{boot_id()}\n{os.readlink('/proc/self/ns/pid')}")
     except OSError:
         return 0
-    return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest())
 
 
 def process_text(pid: int | None) -> str:

@@ -59,6 +59,7 @@ _COUNTER: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
 _ACKED: Final = struct.Struct(">BQIIQQ")
+_ACKED_NUMBERED: Final = struct.Struct(_ACKED.format + "Q")  # only after a numbered change
 _DELETE_QUEUE: Final = struct.Struct(">BIIq")
 #: The fields of Usage, then those of StateSettings.
 _LEDGER: Final = struct.Struct(">BQQQQI?IQ")
@@ -97,6 +98,7 @@ class Acked(NamedTuple):
       the seq of the last deleted result instead.
     - `leased_until`: the version of the last journaled change that was not late. Up to this version, no other session had
       changed anything that the journal's leases cover.
+    - `last_change`: the number of the last journaled change that took effect (Item.last_change).
     """
 
     seq: int
@@ -104,6 +106,7 @@ class Acked(NamedTuple):
     dormant: int = 0
     journaled: int = 0
     leased_until: int = 0
+    last_change: int = 0
 
 
 class Ledger(NamedTuple):
@@ -397,13 +400,17 @@ def decode_backlog(value: bytes) -> tuple[int, bool]:
     return after, bool(again)
 
 
-def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0, leased_until: int = 0) -> bytes:
+def encode_acked(
+    seq: int, volume: int, dormant: int = 0, journaled: int = 0, leased_until: int = 0, last_change: int = 0
+) -> bytes:
+    if last_change:
+        return _ACKED_NUMBERED.pack(VERSION, seq, volume, dormant, journaled, leased_until, last_change)
     return _ACKED.pack(VERSION, seq, volume, dormant, journaled, leased_until)
 
 
 @lru_cache(1024)  # a session's operations read the same value many times
 def decode_acked(value: bytes) -> Acked:
-    return Acked._make(_unpack(_ACKED, value, "acknowledged seq"))
+    return Acked(*_unpack(_ACKED_NUMBERED if len(value) == _ACKED_NUMBERED.size else _ACKED, value, "acknowledged seq"))
 
 
 def encode_pending_deletion(size: int, volume: int, queued_ns: int) -> bytes:

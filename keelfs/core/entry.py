@@ -792,6 +792,9 @@ class Item(NamedTuple):
 
     Session 0 is the service itself. An item with seq 0 is not deduplicated. `at_ns` is the time at which the client applied the
     operation under a lease and answered its caller, or 0 if the client waits for the result.
+
+    Changes under a lease have ascending numbers, and an item carries those from `first_change` to `last_change`. If it has no
+    seq, the leader has logged it in place of the mount, and `after` is such a number too.
     """
 
     session: int
@@ -806,6 +809,8 @@ class Item(NamedTuple):
     # Marks one step of a Run. Only the observers of applied items see such items, just before the Run itself.
     is_step: bool = False
     ticket: bytes = b""  # deduplicates the operation across sessions (receipts.py)
+    first_change: int = 0
+    last_change: int = 0
 
 
 class Entry(NamedTuple):

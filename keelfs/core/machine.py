@@ -9,6 +9,8 @@ Rules
    fences off expired clients.
  - An item with `at_ns` comes from a mount's journal. Later items that depend on it have its seq in `after`. If the earlier item
    has not taken effect, the dependent items are refused with ECANCELED, and the mount decides which to send again.
+ - A numbered change of a journal may arrive twice: from its mount, and from a leader that has held it. The first takes effect.
+   An item that carries it again is refused as a whole, with EALREADY.
  - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
    store no result either.
  - While a move has frozen a volume, its operations are refused with FROZEN and write nothing (cluster/moves.py). So are all
@@ -63,6 +65,7 @@ class Operation(NamedTuple):
 
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
+_ALREADY: Final = Result(errno.EALREADY, "the change, or a later one, has taken effect already")
 #: Programs never see this result. The service makes the client resend the operation, to this Raft group or to the volume's new
 #: one.
 FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group or site; try again")
@@ -278,20 +281,24 @@ def _apply_item(
     case."""
     session, seq = item.session, item.seq
     entry_ns, now_ns = times
-    volume = journaled = leased_until = 0
+    volume = journaled = leased_until = last_change = 0
     if session:
         value = txn.get(keys.session_acked(session))
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
-        acked, volume, dormant, journaled, leased_until = codec.decode_acked(value)
+        acked, volume, dormant, journaled, leased_until, last_change = codec.decode_acked(value)
         if dormant:
             return Result(errno.ESTALE, f"session {session} has expired")
         if item.acked_seq > acked:
             acked = _forget(txn, session, acked, item.acked_seq)
-            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled, leased_until))
+            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled, leased_until, last_change))
         # The result of an acknowledged seq has been deleted, so without this check a delayed duplicate would be applied again.
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), so its result was deleted")
+    is_numbered = bool(item.last_change and item.at_ns and session) and formats.of_state(txn) >= formats.NUMBERED
+    if is_numbered and not seq:
+        ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, 0, accounting, *times)
+        return refusal or _apply_held(txn, ctx, item, codec.Acked(acked, volume, 0, journaled, leased_until, last_change))
     if not seq:
         return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times, item.identity), item.op)
     key = keys.result(session, seq)
@@ -311,6 +318,8 @@ def _apply_item(
         # The mount based this change on an earlier one that has not taken effect, so applying it could do something other than
         # what the mount's programs have seen.
         result = _CANCELLED
+    elif is_numbered and item.first_change <= last_change:
+        result = _ALREADY
     elif item.is_late:
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
     elif item.ticket:
@@ -324,10 +333,30 @@ def _apply_item(
         # advance it. Other sessions may have written since the lease expired, and their writes would no longer be detected as
         # conflicts (L4).
         leased_until = leased_until if item.is_late else version
-        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))
+        last_change = max(item.last_change, last_change) if is_numbered else last_change
+        txn.put(
+            keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until, last_change)
+        )
     if session:
         # Errors are stored too. Otherwise a retry could succeed although the first attempt was refused.
         txn.put(key, codec.encode_result(result))
+    return result
+
+
+def _apply_held(txn: WriteTxn, ctx: Context, item: Item, acked: codec.Acked) -> Result:
+    """Apply a change that the leader has held in memory, and logs in place of its mount. No result is stored."""
+    if item.last_change <= acked.last_change:
+        return _ALREADY
+    if item.after > acked.last_change:
+        return _CANCELLED
+    # The mount does not learn this change's version. Without a record, it would later mistake the write for another session's.
+    result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
+    if not result.errno:
+        claims.add_new_directories(txn, item, result)
+    # The service evicts entries of the trash even under a lease. That must not cancel the changes that follow their removal.
+    if not result.errno or getattr(item.op, "in_trash", False):
+        acked = acked._replace(leased_until=ctx.version, last_change=item.last_change)
+        txn.put(keys.session_acked(item.session), codec.encode_acked(*acked))
     return result
 
 

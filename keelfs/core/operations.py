@@ -68,6 +68,7 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "rotate_lease": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.SEE), Leased.UNRELATED, Retry.ALWAYS,
         Depends.LEADER, timed=True),
     "reserve_headroom": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "log_held": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=False),
     "get_lock": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.READ_OR_WRITE), Leased.SERVICE, Retry.ALWAYS, Depends.LEADER,
         timed=True),
     "reserve_quota": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, _ino(May.WRITE), Leased.SERVICE, Retry.ALWAYS, Depends.LEADER,

@@ -436,6 +436,12 @@ def leased_until(txn: ReadTxn, session: int) -> int:
     return 0 if acked is None else codec.decode_acked(acked).leased_until
 
 
+def last_change(txn: ReadTxn, session: int) -> int:
+    """Return the number of the session's last journaled change that took effect, or 0 if there is none."""
+    acked = txn.get(keys.session_acked(session))
+    return 0 if acked is None else codec.decode_acked(acked).last_change
+
+
 def sessions(txn: ReadTxn) -> Iterator[SessionRecord]:
     """Yield all open and dormant sessions by number, skipping damaged records."""
     return _skip_damaged(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))

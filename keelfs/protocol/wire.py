@@ -102,8 +102,8 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
         frame = decoding.decode(meta_pb2.ClientFrame, raw)
     except DecodeError as error:
         raise _undecodable(f"not a ClientFrame ({len(raw)} bytes)", error) from error
-    if len(frame.requests) > REQUESTS_MAX:
-        raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
+    if (count := len(frame.requests) + len(frame.early)) > REQUESTS_MAX:
+        raise FrameError(f"{count} requests in one frame; the limit is {REQUESTS_MAX}")
     if len(raw) > RELEASED_MAX:  # a shorter frame cannot exceed these limits
         if len(frame.withdrawn) > WITHDRAWN_MAX:
             raise FrameError(f"{len(frame.withdrawn)} withdrawn requests in one frame; the limit is {WITHDRAWN_MAX}")
@@ -429,6 +429,14 @@ def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
     if request.ticket:
         _check_ticket(request, kind)
     return CHANGES[kind].decode(message)
+
+
+def item_of(request: meta_pb2.Request, op: ops.Op, session: int, seq: int, acked_seq: int, identity: str = "") -> ops.Item:
+    """Return the log's item for a client's change, whose operation is `op`."""
+    m = request
+    return ops.Item(
+        session, seq, acked_seq, op, m.at_ns, identity, m.after, m.late, m.seen, False, m.ticket, m.first_change, m.last_change
+    )
 
 
 def without_padding(request: meta_pb2.Request, kind: str) -> bytes:

@@ -17,6 +17,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.read_barrier import Barrier
@@ -43,6 +44,7 @@ class LeaderRole:
         tables: LeaderTables,
         writes: Writes,
         admission: Admission,
+        held: HeldChanges,
         barrier: Barrier,
         requests: Requests,
     ) -> None:
@@ -50,6 +52,7 @@ class LeaderRole:
         self._tables = tables
         self._writes = writes
         self._admission = admission
+        self._held = held
         self._requests = requests
         self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases)
 
@@ -107,6 +110,9 @@ class LeaderRole:
         self._renewals.ask(stream)
 
     def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
+        if frame.early and not self._held.hold(session, stream, frame.early):
+            stream.lane.interrupt(partial(self._route_later, session, stream, frame.SerializeToString()))
+            return
         # Record the open files before handling returned leases. Returning a lease resumes the requests of other mounts, which
         # could otherwise remove and free a file that is still open here.
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
@@ -144,6 +150,7 @@ class LeaderAuthority(Authority):
     tables: LeaderTables
     background: BackgroundWork
     lessor: Lessor
+    held: HeldChanges
 
     def require_openable(self, inode: Inode) -> None:
         if inode.nlink == 0 and self.background.orphans.is_reaping(inode.ino):
@@ -178,6 +185,9 @@ class LeaderAuthority(Authority):
 
     def reserve_headroom(self, stream: Stream, owners: Sequence[int]) -> None:
         self.lessor.reserve(stream, owners)
+
+    def log_held(self, stream: Stream, request_id: int) -> None:
+        self.held.log_for_mount(stream, request_id, self.tables.streams.ending_of)
 
     def recall_leases(self, session: LiveSession) -> None:
         if self.tables.leases.count(session.id):

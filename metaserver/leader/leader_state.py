@@ -94,13 +94,14 @@ class LeaderState(ElectedState, WriteConditions):
 
     def _leader_role(self) -> LeaderRole:
         tables, background, lessor, admission = self.tables, self.background, self.leasing.lessor, self.leasing.admission
-        queries = self._queries(LeaderAuthority(tables, background, lessor), admission)
+        queries = self._queries(LeaderAuthority(tables, background, lessor, self.leasing.held), admission)
         changes = LoggedChanges(
             queries,
             self.writes,
             self.leases,
             admission,
             lessor,
+            self.leasing.held,
             background.clones,
             background.deletes,
             tables.reservations,
@@ -109,7 +110,7 @@ class LeaderState(ElectedState, WriteConditions):
             tables.streams.ending_of,
         )
         requests = Requests(self._resources, tables, self.supervision, queries, changes)
-        return LeaderRole(tables, self.writes, admission, self.barrier, requests)
+        return LeaderRole(tables, self.writes, admission, self.leasing.held, self.barrier, requests)
 
     def owns_data(self) -> bool:
         return succession.fence(self._resources.store) is None
@@ -229,6 +230,9 @@ class LeaderState(ElectedState, WriteConditions):
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)
+
+    async def before_close(self, session: LiveSession) -> None:
+        await self.leasing.before_close(session)
 
     def on_closed(self, session: LiveSession) -> None:
         super().on_closed(session)

@@ -56,6 +56,7 @@ class Leadership:
         self._applier = applier
         self._index_at_start = 0
         self._replicator = resources.replicator
+        self._replicator.before_handover = self.before_handover
         self._name = resources.config.name or SINGLE_NAME
         self.changed: Final = asyncio.Event()
         self._closed: Ending | None = STARTING
@@ -209,6 +210,10 @@ class Leadership:
         if self.leader_state is not None:
             _log.info("the state was changed by a repair or promotion; clients reconnect and drop their caches")
             self._change(leading=True)
+
+    def before_handover(self) -> asyncio.Future[None] | None:
+        """Log the changes that only this leader's memory has. Return a future for that, or None if there are none."""
+        return self.leader_state.leasing.held.hand_over() if isinstance(self.leader_state, LeaderState) else None
 
     def close(self) -> None:
         """End every stream and accept no new ones: the server is stopping."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import cache
 from typing import Final, TypeVar
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, reads
-from keelfs.core.cluster import succession
+from keelfs.core.cluster import formats, succession
 from keelfs.core.entry import Item
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.data.store_watch import StoreWatch
@@ -17,7 +18,10 @@ from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.claims import Blocked, Claims
+from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
+from keelfs.metaserver.lease.machines import Machines
+from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
@@ -38,9 +42,11 @@ class Leasing:
         self._writes = writes
         self._stores = stores
         self._sessions = tables.sessions
+        self._machines = Machines(resources.config.machine, resources.replicator, tables.sessions)
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
         )
+        self.held: Final = HeldChanges(self._txn, leases, self.admission, tables.reservations, writes, resources.clock)
         self.lessor: Final = Lessor(
             self._txn,
             leases,
@@ -49,13 +55,19 @@ class Leasing:
             tables.open_files,
             tables.interest,
             writes,
-            self._may_lease,
+            self._may_grant,
             resources.clock,
         )
 
     def start(self, tasks: LeaderTasks) -> None:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
+
+    async def before_close(self, session: LiveSession) -> None:
+        """Log the changes that the leader holds for a session. Unless one is refused, the session then ends without a loss."""
+        if (logged := self.held.logged(session.id)) is not None:
+            await asyncio.wait([logged])
+        self._leases.settle_revoked(session.id)
 
     def drop_session(self, session: LiveSession) -> None:
         self.admission.renames.drop_session(session)
@@ -106,13 +118,18 @@ class Leasing:
                     self._leases.claims.leave(settled)
 
     def recall_forbidden(self) -> None:
-        """Recall the leases in volumes that no longer allow any."""
+        """Recall the leases in volumes that no longer allow any, and those on machines that may no longer have any."""
+        is_safe = cache(self._machines.is_safe)
         for volume in self._leases.volumes():
             if not self._may_lease(volume):
                 self._leases.wait(self._leases.full_recalls(volume))
+            for session in filter(None, map(self._sessions.get, self._leases.leaseholders(volume))):
+                if not is_safe(session.machine) and self._leases.may_use_leases(session.id):
+                    self._leases.wait([(session.id, EVERYTHING)])
 
     def _check_leases(self) -> None:
-        self._leases.revoke_overdue()
+        self.held.log_overdue()
+        self._leases.revoke_overdue(lambda session: self.held.logged(session) is None)
         self.recall_forbidden()
         self.admission.renames.forget_old_losses()
 
@@ -150,8 +167,14 @@ class Leasing:
             elif timers.blocking_s:
                 timers.blocking_s = timers.blocked_before_s = 0.0
 
+    def _may_grant(self, volume: int, number: int) -> bool:
+        session = self._sessions.get(number)
+        return session is not None and self._may_lease(volume, number) and self._machines.is_safe(session.machine)
+
     def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether the leader will accept every change in the volume, so that a mount may safely report success locally."""
+        if formats.of_state(self._txn) < formats.NUMBERED:
+            return False
         if succession.fence(self._txn) is not None or self._is_synchronous(volume) or self._txn.get(keys.quarantine(volume)):
             return False
         if self.admission.growth.is_too_large_for_leases(volume) or self._stores.why_barred(volume, session):

@@ -12,14 +12,16 @@ from typing import Final, Protocol
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.cluster import moves
-from keelfs.core.entry import Entry, Item, LeaveVolume, RaiseNumbers, ReceiveVolume, Result
+from keelfs.core.entry import Entry, Item, LeaveVolume, Op, RaiseNumbers, ReceiveVolume, Result
 from keelfs.core.model import SessionRecord
+from keelfs.core.ops.leave_volume import Leave
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.groups.calls import UnknownGroup
 from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.departure import Departure, MoveSource, StepAnswer, Unanswered
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.leader_tables import LeaderTables
+from keelfs.metaserver.leader.leasing import Leasing
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica import log_format
@@ -39,6 +41,9 @@ class MovingLeader(Protocol):
     stores: StoreWatch
     background: BackgroundWork
 
+    @property
+    def leasing(self) -> Leasing: ...
+
     def copied_ns(self) -> int | None: ...
 
 
@@ -54,7 +59,7 @@ class Moving:
         self._source = MoveSource(
             store,
             lambda: store.index_applied,
-            serving.writes.call,
+            self._log_step,
             self.send,
             resources.time.steady_ns,
             serving.copied_ns,
@@ -89,6 +94,12 @@ class Moving:
                 self._take_over(volume)
         if isinstance(item.op, LeaveVolume):
             self._depart(volume)
+
+    async def _log_step(self, op: Op) -> Result:
+        # After the pause, the volume's changes are refused here, and the leader of its new group knows nothing of held ones.
+        if isinstance(op, LeaveVolume) and op.step == Leave.PAUSE and (logged := self._serving.leasing.held.hand_over()):
+            await logged
+        return await self._serving.writes.call(op)
 
     def _depart(self, volume: int) -> None:
         if volume not in self.departures:

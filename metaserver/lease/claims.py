@@ -3,7 +3,7 @@
 Each claim in the state (core/lock/claims.py) is one of three kinds:
 
     leased      its lease is in the table, and conflicting requests recall it
-    unsettled   its lease was revoked, or is from an earlier leader. Changes wait for the session's journal, or for its end
+    unsettled   its lease is from an earlier leader, or was just revoked (table.py). Changes wait for the session's journal
     unneeded    its lease was returned, or never sent. The leader deletes it soon
 """
 

@@ -53,6 +53,11 @@ _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
 }
 for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
     assert OPERATIONS[_kind].declared.disk is not DiskUse.GROWS, f"count the bytes of {_kind} here and in footprint.cost_bytes"
+_UNRESERVED: Final = "the journal charges a user or group that the mount has not reserved"
+
+
+def _stated_bytes(kind: str, message: Any) -> int:
+    return _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
 
 
 @dataclass(slots=True)
@@ -97,7 +102,7 @@ class GrowthLimits:
         if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
-        size = _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
+        size = _stated_bytes(kind, message)
         try:
             if is_limited and size and not subtree.is_whole and footprint.inodes(kind, message):
                 self._require_quota(subtree, kind, message, size)
@@ -111,6 +116,17 @@ class GrowthLimits:
                 self._take_step(session, request.seq, size)
         except CorruptState:
             return  # applying the change will report the corruption
+
+    def window_cost(self, session: LiveSession, request: meta_pb2.Request, kind: str) -> int:
+        """Return how much of its journal's window a change takes, without reserving that. Raises FsError, CorruptState."""
+        if session.volume in self._unlimited:
+            return 0
+        message = getattr(request, kind)
+        if session.volume not in self._owners_unlimited:
+            owners = owner_scope(session.volume, footprint.owners(self._txn, kind, message))
+            if not self._table.headroom.reserved(session.id) >= set(owners):
+                raise FsError(errno.EDQUOT, _UNRESERVED)
+        return footprint.CHANGE_BYTES + _stated_bytes(kind, message)
 
     def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
         """Release what `begin` has reserved for a change. `answered` is false if the change got no result."""
@@ -151,7 +167,7 @@ class GrowthLimits:
             return
         is_reserved = table.headroom.reserved(session) >= set(owners)
         if table.may_use_leases(session) and not is_reserved:
-            raise FsError(errno.EDQUOT, "the journal charges a user or group that the mount has not reserved")
+            raise FsError(errno.EDQUOT, _UNRESERVED)
         if not window.pending:
             window.owners.clear()
         if len(window.owners) > 2 * OWNERS_MAX:

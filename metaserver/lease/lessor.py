@@ -244,7 +244,7 @@ class Lessor:
             message.limit = lease.scope[0]
         else:
             message.limit = keys.OWNER if message.limits_owners else b""
-        message.in_trash = lease.in_trash
+        message.in_trash, message.last_change = lease.in_trash, reads.last_change(self.txn, stream.session)
         message.format = min(formats.of_state(self.txn), formats.LEASED)
         response.lease.CopyFrom(message)
         stream.account(message.ByteSize())

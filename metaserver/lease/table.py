@@ -2,11 +2,13 @@
 
 A recall asks for one directory, for EVERYTHING that a session holds, or only for a REPORT, after which the session keeps its
 leases. A leaseholder answers once it has written back all its changes. If it has not answered after a lease period, the leader
-revokes the lease, and the session and its remaining changes become *late*. Until these changes arrive or the session ends, its
-claim is *unsettled*, and other mounts may only read the directory (claims.py).
+logs the changes that it holds (held_changes.py) and revokes the lease. So it does with all leases of a mount that has been
+silent for that long. The session and its remaining changes become *late*. No program has seen these succeed, so the claim is
+*unsettled* (claims.py) only until the mount has certainly stopped using the lease.
 
 The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
-recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
+recalls everything. The volume's grace period lasts until all have answered, or their lease period is over. Their claims stay
+unsettled until they have written back or ended, because the changes that the earlier leader has held may be lost.
 
 Invariants
  - A directory has at most one lease (L1). `_held` lists the same leases by session, and has no empty set.
@@ -118,6 +120,7 @@ class LeaseTable:
         self._awaited_in: dict[int, int] = {}  # the volume of each of these sessions
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # volume -> callbacks that wait for _ALL_BUT_ONE
         self._late: set[int] = set()  # sessions that may send late changes
+        self._settling: dict[int, float] = {}  # by session: when its revoked leases are certainly out of use
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.claims = Claims(txn, clock)
         self.headroom = HeadroomKeeper(txn)
@@ -436,27 +439,63 @@ class LeaseTable:
     def drop_session(self, session: int) -> None:
         """Forget a session that holds nothing any more, and has no changes left to send."""
         self._late.discard(session)
+        self._settling.pop(session, None)
         self.claims.settle(session)
         self._drop_all(session)
         self.rotations.leave(session, self._clock())
 
-    def revoke_overdue(self) -> None:
-        """Revoke the leases whose recalls have timed out. Call this many times per lease period."""
+    def revoke_overdue(self, log_held: Callable[[int], bool]) -> None:
+        """Revoke the leases that have run out, or whose recalls have timed out. Call this many times per lease period.
+
+        `log_held` logs the changes that the leader holds for a session, and returns whether all have been applied already.
+        """
         now_s = self._clock()
         self.rotations.pause_overdue(now_s)
+        for number in [number for number in self._held if self._is_silent(number, now_s)]:
+            self._revoke_when_logged(number, EVERYTHING, log_held)
         for key, recall in list(self._recalls.items()):
-            session = self._sessions.get(key[0])
-            horizon_s = now_s - LEASE_S
             # A mount that has been silent for a lease period has stopped using all its leases, so there is no need to wait for
             # the recall's own timeout.
-            is_silent = session is None or session.last_contact_s <= horizon_s
+            is_silent = self._is_silent(key[0], now_s)
             # An earlier revocation in this loop may have finished this recall, and a waiter may have started a new one under
             # the same key.
-            if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
-                self._revoke(key[0], EVERYTHING if is_silent else key[1])
+            if self._recalls.get(key) is recall and (is_silent or recall.since_s <= now_s - LEASE_S):
+                self._revoke_when_logged(key[0], EVERYTHING if is_silent else key[1], log_held)
+        for number in [number for number, until_s in self._settling.items() if until_s <= now_s]:
+            self.settle_revoked(number)
+
+    def settle_revoked(self, session: int) -> None:
+        """Release the claims of a session's revoked leases, unless changes under them may be missing."""
+        if self._settling.pop(session, None) is not None:
+            self.claims.settle(session)
+
+    def revoke_incomplete(self, session: int) -> None:
+        """Revoke a session's leases, but keep their claims until it has written back, because a held change was not applied."""
+        self._settling.pop(session, None)
+        self._end_stream(session)
+        self._revoke(session, EVERYTHING)
+
+    def _is_silent(self, number: int, now_s: float) -> bool:
+        session = self._sessions.get(number)
+        return session is None or session.last_contact_s <= now_s - LEASE_S
+
+    def _end_stream(self, number: int) -> None:
+        """Leases end with their stream, so closing it ends the early replies, and makes the mount resend its journal."""
+        if (session := self._sessions.get(number)) is not None and session.stream is not None:
+            session.stream.end(_REVOKED)
+
+    def _revoke_when_logged(self, number: int, target: int, log_held: Callable[[int], bool]) -> None:
+        self._end_stream(number)
+        if not log_held(number):
+            return  # the next call of `revoke_overdue` tries again
+        if (session := self._sessions.get(number)) is not None and number in self._held:
+            _log.warning("a mount does not answer; its leases end, and nothing is lost", session=number, client=session.client)
+            # The mount may not know that its stream has ended, and may answer reads from its local state until then.
+            self._settling.setdefault(number, session.last_contact_s + LEASE_S)
+        self._revoke(number, target)
 
     def _revoke(self, session_id: int, target: int) -> None:
-        """End a recall that was not answered. The session becomes late, and its stream is closed."""
+        """End a recall that was not answered, and its leases. The session becomes late."""
         session, directories = self._sessions.get(session_id), self._held.get(session_id, set())
         revoked = set(directories) if target == EVERYTHING else directories & {target}
         if session is not None:
@@ -464,16 +503,6 @@ class LeaseTable:
             # changes, which would otherwise overtake the mount's unsent ones (invariant L10).
             self._late.add(session_id)
             self.claims.unsettle(session_id, session.volume, [ino for ino in revoked if self._leases[ino].is_sent])
-            if session.stream is not None:
-                # Leases end with their stream, so closing it makes the mount stop using them and resend its journal.
-                session.stream.end(_REVOKED)
-        if revoked:
-            _log.warning(
-                "a mount did not return its directories in time; changes there wait until it is back, expires or is evicted",
-                session=session_id,
-                client=self._client(session_id),
-                directories=len(revoked),
-            )
         if target == EVERYTHING:
             self._drop_all(session_id)
         else:

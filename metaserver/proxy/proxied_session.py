@@ -235,9 +235,9 @@ class ProxiedSession:
                 self._expect(stream, request, kind, len(raw))
                 leader_requests.append(raw)
         released = () if stream.snapshot else frame.released
-        if leader_requests or released or frame.opened or recalls.has_reply(frame) or frame.detach:
+        if leader_requests or frame.early or released or frame.opened or recalls.has_reply(frame) or frame.detach:
             forwarded = meta_pb2.ClientFrame(
-                requests=leader_requests, released=released, opened=frame.opened, returned=frame.returned
+                requests=leader_requests, early=frame.early, released=released, opened=frame.opened, returned=frame.returned
             )
             forwarded.detach = frame.detach
             forwarded.report = self._report if frame.detach else b""
@@ -247,7 +247,7 @@ class ProxiedSession:
             self._send(forwarded)
         if self.is_cut_off and frame.detach:
             stream.end(ATTACH_AGAIN._replace(stays=False))  # the leader has not got the detach, so the client must repeat it
-        elif is_dropped:
+        elif is_dropped or (frame.early and self.is_cut_off):
             self._proxy.reattaches.add(stream, self._name)
         return local_requests
 
@@ -309,5 +309,7 @@ class ProxiedSession:
             stream.notify(notification)
         stream.frame.now_ns = frame.now_ns
         stream.frame.renewed |= frame.renewed
+        stream.frame.held, stream.frame.logged = max(stream.frame.held, frame.held), max(stream.frame.logged, frame.logged)
+        stream.frame.declined |= frame.declined
         stream.wake()
         stream.lane.release(freed_bytes, len(frame.responses))

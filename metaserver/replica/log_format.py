@@ -242,9 +242,7 @@ def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
         op, m = wire.decode_change(item.client)
-        return ops.Item(
-            item.session, item.seq, item.acked_seq, op, m.at_ns, item.identity, m.after, m.late, m.seen, ticket=m.ticket
-        )
+        return wire.item_of(m, op, item.session, item.seq, item.acked_seq, item.identity)
     if kind not in READERS:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")
     return ops.Item(item.session, item.seq, item.acked_seq, READERS[kind](getattr(item, kind)), 0, item.identity)

@@ -63,6 +63,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
         tls=config.tls,
         raft_log=RaftLogOptions(wal, retain_bytes=config.log_retain_bytes),
         state_format=formats.NEWEST,
+        machine=config.machine,
         addresses=own_addresses(config),
     )
     upgrade.drop_old_entries(directory, state.index_durable, options.raft_log)

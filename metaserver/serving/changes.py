@@ -40,6 +40,7 @@ from keelfs.core.operations import REQUESTS, types_that
 from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.mirror.local_uses import LocalUses
@@ -155,6 +156,7 @@ class LoggedChanges:
     leases: LeaseTable
     admission: Admission
     lessor: Lessor
+    held: HeldChanges
     clones: Clones
     deletes: Deletes
     reservations: Reservations
@@ -191,9 +193,7 @@ class LoggedChanges:
         except FsError as error:
             self.refuse(session, stream, request, error)
             return
-        item = Item(
-            session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late, request.seen, ticket=request.ticket
-        )
+        item = wire.item_of(request, op, session.id, seq, acked_seq)
         # A resent change is logged even if a check fails now. Its first copy may have taken effect, and the client must get
         # that result instead of a refusal.
         try:
@@ -312,6 +312,8 @@ class LoggedChanges:
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.begin_commit(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
+        if item.last_change:
+            self.held.expect(item)
         stream.lane.begin_write(weight, steps)
         if type(op) is Clone:
             self.clones.submit(item, raw, session.volume, done, [level.clones for level in stream.budget.levels[::-1]])
@@ -331,6 +333,8 @@ class LoggedChanges:
         A change of file contents is answered at once, and its client then waits with AwaitAcknowledged.
         """
         stream.lane.end_write(weight, steps)
+        if item.last_change:
+            self.held.answered(item, outcome)
         if stream.guard is not None:
             self.admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
         if not isinstance(outcome, Result):

@@ -110,6 +110,10 @@ class Authority:
         """Let a leaseholder charge users and groups, as Lessor.reserve does. By default, refuse."""
         raise FsError(errno.EAGAIN, "this node grants no leases")
 
+    def log_held(self, stream: Stream, request_id: int) -> None:
+        """Answer LogHeld, now or later. By default, refuse."""
+        raise FsError(errno.EAGAIN, "this node grants no leases")
+
     def recall_leases(self, session: LiveSession) -> None:
         """Recall all leases of the session."""
 
@@ -481,6 +485,10 @@ _load_entries = _rotate_lease = _acquire_lease
 def _reserve_headroom(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     query.authority.reserve_headroom(stream, request.reserve_headroom.owners)
     stream.frame.responses.add(id=request.id)
+
+
+def _log_held(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    query.authority.log_held(stream, request.id)
 
 
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:

@@ -190,7 +190,7 @@ class CacheInterest:
             return False
         last = self._last_changes[directory.ino]
         # BusyDirectory tells a mount that it has company. So one that has made the last two changes must not get it, or its
-        # bulk work would earn no lease.
+        # work would earn no lease.
         is_alone = last.session == stream.session and not last.follows_other
         is_covered = self._table.of(directory.parent).covering(directory.ino) & stream.bit
         return not (is_alone or is_covered) and last.is_busy(self._acknowledgements.clock())

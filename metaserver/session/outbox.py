@@ -186,7 +186,8 @@ class Outbox:
     def cut(self) -> None:
         """Complete the current frame; later additions go into a new one."""
         frame = self.frame
-        if not (frame.responses or frame.renewed or frame.notifications or self._invalidates or frame.HasField("attached")):
+        has_news = frame.held or frame.responses or frame.renewed or frame.notifications or frame.declined or frame.logged
+        if not (has_news or self._invalidates or frame.HasField("attached")):
             return
         if self._time is not None:
             frame.now_ns = self._time.wall_ns()

@@ -170,7 +170,10 @@ class Reservations:
             pool.confirmed_s = self._clock()
 
     def begin_commit(self, session: int, seq: int, number: int, size: int) -> None:
-        """Record that a commit in progress will take `size` bytes out of pool `number` if it succeeds."""
+        """Record that a commit in progress will take `size` bytes out of pool `number` if it succeeds.
+
+        For a change that the leader logs in place of its mount, `seq` is the negated number of the change.
+        """
         self._pending_commits[session, seq] = (number, size)
 
     def end_commit(self, session: int, seq: int) -> None:
@@ -203,7 +206,7 @@ class Reservations:
 
     def _on_commit(self, item: Item, _: Result) -> None:
         """Take a commit's reservation out of its pool."""
-        number, size = self._pending_commits.pop((item.session, item.seq), (0, 0))
+        number, size = self._pending_commits.pop((item.session, item.seq or -item.last_change), (0, 0))
         pool = self._pools.get(number)
         if pool is not None and pool.session == item.session:
             self._change(pool, -min(size, pool.held))

@@ -94,6 +94,7 @@ class LiveSession:
         "is_unlisted",
         "is_vouched",
         "last_contact_s",
+        "machine",
         "opened_index",
         "permit",
         "pid_namespace",
@@ -126,6 +127,7 @@ class LiveSession:
         # compares them to detect a stale attach.
         self.process = self.search = 0
         self.pid_namespace = 0  # from that Attach
+        self.machine: int | None = None  # likewise; None until it has attached
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.last_contact_s = last_contact_s  # or when this leader loaded it
         self.timers = CarriedTimers(record.timers)
@@ -169,7 +171,7 @@ class LiveSession:
         """Record `attach` as the session's latest. Raises AttachRefused if it is stale."""
         self.require_current(attach)
         self.process, self.search, self.is_searching = attach.process, attach.search, True
-        self.pid_namespace = attach.pid_namespace
+        self.pid_namespace, self.machine = attach.pid_namespace, attach.machine
 
 
 class SessionLog(Protocol):
@@ -191,6 +193,9 @@ class SessionOwner:
 
     def on_woken(self, number: int) -> None:
         """Called when a dormant session is open again."""
+
+    async def before_close(self, session: LiveSession) -> None:
+        """Called before the close of a session is logged, while its changes can still take effect."""
 
     def on_closed(self, session: LiveSession) -> None:
         """Called when the session has left the table."""
@@ -459,6 +464,7 @@ class Sessions:
         # Set this before waiting for the log, or a client could resume a session whose close is already queued.
         session.closing = True
         try:
+            await self._owner.before_close(session)
             # Only a session whose client may come back with unsent changes becomes dormant.
             stays_dormant = expired and session.used and not session.fenced and not session.is_transient
             result = await self._writes.call(ops.CloseSession(session.id, expired, stays_dormant))

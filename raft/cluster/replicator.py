@@ -80,6 +80,7 @@ class ClusterOptions:
     batch_bytes_max: int = 4 << 20
     stop_s: float = 2.0  # how long `stop` waits for accepted proposals
     state_format: int = 0  # the newest format that the state machine supports; announced to the other nodes
+    machine: int = 0  # identifies this node's machine; announced to the other nodes
     addresses: Addresses | None = None  # the current addresses; the leader updates the membership if they differ
 
 
@@ -101,6 +102,7 @@ class ClusterReplicator:
     ) -> None:
         self.on_leading: Callable[[bool], None] = lambda leading: None
         self.on_ready: Callable[[], None] = lambda: None
+        self.before_handover: Callable[[], asyncio.Future[None] | None] = lambda: None
         self._directory = os.fspath(directory)
         self._state = state
         self._options = options or ClusterOptions()
@@ -205,6 +207,7 @@ class ClusterReplicator:
             clock=time.monotonic,
             rng=self._rng,
             state_format=options.state_format,
+            machine=options.machine,
             addresses=options.addresses,
         )
         driver.on_tick = _MemberRecords(driver, calls, transport, self._book).update
@@ -226,6 +229,7 @@ class ClusterReplicator:
             timing=options.timing,
             flow=options.flow,
         )
+        self._node.fitness.may_resign = lambda: self.before_handover() is None
 
     async def _close(self) -> None:
         """Close whatever `start` has created: it may have failed at any point."""
@@ -336,12 +340,18 @@ class ClusterReplicator:
         return math.inf if is_refused or self._options.name not in self.membership else self._node.alone_s()
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
+        await self._prepare_handover()  # the change may remove this node
         changed: Membership = await self._request(lambda call: self._node.change(change, call, force=force))
         return changed
 
     async def transfer(self, name: str) -> str:
+        await self._prepare_handover()
         leader: str = await self._request(lambda call: self._node.transfer(name, call))
         return leader
+
+    async def _prepare_handover(self) -> None:
+        if (prepared := self.before_handover()) is not None:
+            await asyncio.wait([prepared])
 
     def introduce(self, peers: Mapping[str, str]) -> None:
         self._calls.require_running()
@@ -385,6 +395,7 @@ class ClusterReplicator:
                 self._transport.state_format(name),
                 self._images.progress(peers[name].catch_up if name in peers else None),
                 self._node.is_unfit(name),
+                self._transport.machines.get(name, 0),
             )
             for name in [member.name for member in self._events.membership.members]
             if name != self._options.name

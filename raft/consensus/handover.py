@@ -61,6 +61,7 @@ class FitnessState:
     resignations: int = 0
     penalty: int = 0  # the strain at the last resignation
     penalty_until: float = -NEVER
+    may_resign: Callable[[], bool] = lambda: True  # False while the owner has entries to propose first
 
 
 class Resignation(Replication):
@@ -141,7 +142,7 @@ class Resignation(Replication):
         candidates = fitter(strain, self._strains(), self.members.quorum)
         tested = [name for name in candidates if fitness.waits.is_proven_since(fitness.reports[name].counts)]
         successor = self._best_voter(name for name in tested if self.peers[name].match >= match_min)
-        if not successor:
+        if not successor or not fitness.may_resign():
             return
         # If a transfer has already failed in this term, step down and leave the choice to an ordinary election.
         if fitness.resigned_term == self.term:

@@ -99,6 +99,7 @@ class PeerTransport:
         rng: random.Random,
         limits: PeerLimits | None = None,
         state_format: int = 0,
+        machine: int = 0,
         addresses: Addresses | None = None,
     ) -> None:
         """Create the transport. Raises CertificateError if this node cannot use the TLS files.
@@ -116,6 +117,8 @@ class PeerTransport:
         self._consensus = consensus
         self._book = book
         self._state_format = state_format
+        self._machine = machine
+        self.machines: dict[str, int] = {}  # by node: what its last Hello has announced, even if it is gone
         self._addresses = addresses or Addresses("", "", "")
         self._introduced: dict[str, str] = {}  # peer addresses, by name
         self._clock = clock
@@ -326,6 +329,7 @@ class PeerTransport:
             peer=self._addresses.peer,
             client=self._addresses.client,
             admin=self._addresses.admin,
+            machine=self._machine,
         )
 
     def socket_connected(self, connection: PeerConnection) -> None:
@@ -370,6 +374,7 @@ class PeerTransport:
             self._on_disconnected(name)
         self._strangers.pop(connection, None)
         self._open[name] = connection
+        self.machines[name] = hello.machine
         self.refused_by.pop(name, None)
         self._refusals.pop(name, None)
         if name in self._dialers:

@@ -69,6 +69,7 @@ class Hello:
     peer: str = ""  # the sender's current addresses, as in Member; empty if unknown
     client: str = ""
     admin: str = ""
+    machine: int = 0  # identifies the sender's machine; 0 if unknown
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +182,7 @@ _ROWS: Final = (
             "membership_index": _ANY,
             "protocol": _Number(1, (1 << 32) - 1),
             "state_format": _Number(0, (1 << 32) - 1),
+            "machine": _Number(0, (1 << 64) - 1),
             **dict.fromkeys(("peer", "client", "admin"), _Text(ADDRESS_MAX, re.compile(r"[!-~]*"))),
         },
     ),

@@ -4,12 +4,10 @@ import re
 import sys
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server
-from jepsen import eager_leases
 from tests.formats import examples
 
 if len(sys.argv) != 2 or not re.fullmatch(r"\d+\.\d+\.\d+", sys.argv[1]):
     sys.exit(__doc__)
-eager_leases.patch()  # so that a few files make a pack
 try:
     examples.generate(examples.RELEASES / sys.argv[1])
 except FileExistsError as error:

@@ -107,11 +107,11 @@ def runs(place: Place) -> Check:
 
 
 def copies_over_a_tree(place: Place) -> Check:
-    """One process replaces the files in existing directories, under leases that serve only that process."""
+    """One process replaces the files in existing directories, which earns their leases."""
     bursts.make_tree(place.here / "tree", 6)
 
     def check(place: Place) -> None:
-        bursts.copy_over(tree := place.stage.for_processes / place.name / "tree", data := os.urandom(4500))
+        bursts.copy_over(tree := place.here / "tree", data := os.urandom(4500))
         local_view = comparable_tree(tree)  # before the other mount recalls the leases
         bursts.require_copy(place.there / "tree", data)
         assert comparable_tree(place.there / "tree") == local_view

@@ -11,11 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
-from unittest import mock
 
 import pytest
 
-from jepsen import eager_leases
 from keelfs import Volume
 from keelfs.rpc.changes import Refusal
 from tests.kit.real.cluster import VOLUME, Cluster
@@ -110,13 +108,6 @@ class Stage:
     def through_pyfuse3(self) -> Path:
         """The top directory on a mount that uses the pyfuse3 driver."""
         return self.cluster.mount("libfuse", "--driver", "pyfuse3") / self.directory
-
-    @functools.cached_property
-    def for_processes(self) -> Path:
-        """The top directory on a mount that tells processes apart. On the others, all work is bulk work."""
-        self.cluster.seeing_mounts.add("copies")
-        with mock.patch.dict(self.cluster.env, {eager_leases.FILES_VARIABLE: "8"}):
-            return self.cluster.mount("copies") / self.directory
 
     @functools.cached_property
     def for_id_maps(self) -> Path:

@@ -23,7 +23,6 @@ from xml.etree import ElementTree
 
 import pytest
 
-from jepsen import eager_leases
 from jepsen.clock import Clock
 from tests.kit.examples.blocks import ROOT, Step, blocks_of, pages_with
 from tests.kit.examples.reader import REFRESH, follow
@@ -163,7 +162,6 @@ def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str
                 "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
                 "LANG": "C.UTF-8",
                 **SUITE_SETTINGS,
-                eager_leases.FILES_VARIABLE: eager_leases.PRODUCT,
             },
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

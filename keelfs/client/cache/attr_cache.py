@@ -167,11 +167,6 @@ class AttrCache:
         attr = self._attrs.peek(ino) or (Attr(self.pinned[ino]) if ino in self.pinned else None)
         return None if attr is None else parent_of(attr)
 
-    def last_parent(self, directory: int) -> int:
-        """Return the last known parent of a directory, which may have moved since, or 0."""
-        attr = self._attrs.peek(directory) or self.former.peek(directory)
-        return 0 if attr is None else parent_of(attr)
-
     def _take_children(self, parent: int) -> set[int]:
         children = self._children.pop(parent, ())
         self._indexed -= len(children)

@@ -63,10 +63,6 @@ class FileData(Protocol):
         """Whether the dirty data is small enough to be stored inline, so that a flush takes one request."""
 
     @property
-    def has_uploads(self) -> bool:
-        """Whether any written data was uploaded as this file's own objects, instead of being sent with a commit."""
-
-    @property
     def written_ns(self) -> int:
         """Time of this mount's last write; 0 = never."""
 

@@ -152,10 +152,6 @@ class StoredFile:
         return self._writer.dirty.is_inline
 
     @property
-    def has_uploads(self) -> bool:
-        return self._small is None and self._writer.has_uploads
-
-    @property
     def written_ns(self) -> int:
         return (self._small or self._writer).written_ns
 

@@ -135,7 +135,7 @@ class Writer:
         self._kill_priv = False
         self._failed = False
         self._commits_stopped = False
-        self.has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
+        self._has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
         self._call: AppendCall | None = None
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
@@ -196,7 +196,7 @@ class Writer:
         if not extents:
             return None
         self._retry_failed_uploads(extents)
-        if self.has_uploads:
+        if self._has_uploads:
             await _wait_for_uploads(_carriers(extents))
         # Shield the commit, so that its answer is processed even if the caller is interrupted. Otherwise the data would be
         # committed twice.
@@ -246,7 +246,7 @@ class Writer:
 
     def _submit(self) -> None:
         ready, self.dirty.ready = self.dirty.ready, []
-        self.has_uploads |= bool(ready)
+        self._has_uploads |= bool(ready)
         loop = asyncio.get_running_loop()
         for carrier, number in ready:
             if not carrier.gone:

@@ -6,9 +6,8 @@
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - Data that the service refuses is discarded when no handle is left that could try again, even if readers keep the file open.
-- Under a lease, a flush that has waited for an upload also waits until the service has the commit. The extra wait is short, and
-  the file then survives a crash of the mount. The flush of a new file also waits if the create was sent in an earlier batch
-  than the data (lease/batcher.py).
+- Under a lease, a flush waits until the leader has the file's commits (lease/early_replies.py). The flush of a new file waits
+  for the log if the create was sent in an earlier batch than the data (lease/batcher.py).
 """
 
 from __future__ import annotations
@@ -211,13 +210,11 @@ class FileTable:
 
     def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
         """Return what close(2) must still wait for after the data is committed, or None."""
-        drained: Awaitable[None] | None = None
-        if not file.unlinked:
-            drained = self._meta.drained() if file.has_uploads else self._meta.closing(file.ino)
-        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
+        confirmed = None if file.unlinked else self._meta.closing(file.ino)
+        return self._meta.visible(file.ino) if confirmed is None else self._visible_after(confirmed, handle)
 
-    async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
-        await drained
+    async def _visible_after(self, confirmed: Awaitable[None], handle: Handle) -> None:
+        await confirmed
         # If the commit was refused, the close must fail, or `mv` would remove its source.
         if handle.losses != handle.file.losses:
             await handle.file.flush(handle)

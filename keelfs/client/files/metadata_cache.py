@@ -86,7 +86,6 @@ class MetadataCache:
         meta.events.in_effect.subscribe(self.in_effect)
         meta.events.holds_follow.subscribe(self.holds_follow)
         meta.events.caches_names.subscribe(lambda ino: self.kernel is not None and self.kernel.caches_names(ino))
-        meta.events.parent_of.subscribe(lambda ino: self.attrs.last_parent(ino))
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None

@@ -116,11 +116,6 @@ class OpenFile:
         return max(size_of(self.attr), 0 if self.loaded_data is None else self.loaded_data.size)
 
     @property
-    def has_uploads(self) -> bool:
-        """Whether the file has uploaded its own objects. If so, `close` waits for the metadata service even under a lease."""
-        return self.loaded_data is not None and self.loaded_data.has_uploads
-
-    @property
     def exclusive(self) -> asyncio.Lock:
         """The lock that keeps others from writing, flushing and truncating."""
         if self._lock is None:

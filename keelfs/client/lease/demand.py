@@ -1,6 +1,6 @@
 """Decides when a mount asks for the lease on an existing directory.
 
-A mount asks during bulk work (bulk_work.py), and after a few removals in a row. A directory is *contended* if other mounts
+This affects only speed. A mount asks after a few changes of names in a row. A directory is *contended* if other mounts
 change it. The mount then waits for a quiet time before it asks, so mounts that take turns in a directory do not pass a lease
 back and forth.
 
@@ -9,8 +9,7 @@ If it is refused, or the lease is recalled before it has paid off, the mount ask
 So readers that never stop cause few recalls, and the mount is without its lease for at most about twice as long as they read.
 
 A lease loads the directory's entries. Removals make use of these entries, so a series of removals justifies leasing a directory
-of any size. A mount that has emptied and removed a directory is probably removing a tree. In the next few directories, it
-therefore asks for the lease at the first removal.
+of any size.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.bounded import Recent
-from keelfs.client.lease import bulk_work
 from keelfs.core.declaration import Does
 from keelfs.core.operations import changes_that
 
@@ -37,9 +35,6 @@ ENTRIES_PER_CHANGE: Final = 32
 PAID_OFF_CHANGES: Final = 8
 #: After the recall of a lease that has paid off, the mount asks again at this change. With CHANGES_MIN it might ask at once.
 RECALLED_CHANGES: Final = CHANGES_MIN + 1
-#: After the mount has removed a directory, it asks for a lease at the first removal in each of this many further directories.
-#: One would not be enough, because `rm -r` may enter several directories before it removes the next.
-TREE_DIRECTORIES: Final = 8
 _ANY_SIZE: Final = CHANGES_MAX * ENTRIES_PER_CHANGE
 _HISTORIES_MAX: Final = 20_000
 
@@ -55,24 +50,17 @@ class _History:
 
 
 class Demand:
-    """Decides which directories are worth a lease. The arguments are those of BulkWork."""
+    """Decides which directories are worth a lease. `clock` returns monotonic seconds."""
 
-    def __init__(self, clock: Callable[[], float], parent_of: Callable[[int], int] = lambda ino: 0) -> None:
-        self.bulk: Final = bulk_work.BulkWork(clock, parent_of)
+    def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._histories: Recent[int, _History] = Recent(_HISTORIES_MAX)
-        self._removed_s: Recent[int, float] = Recent(_HISTORIES_MAX)  # by directory: when its last removal was answered
-        self._tree_directories = 0  # counts down from TREE_DIRECTORIES
-        self._tree_until_s = -math.inf
 
-    def count(
-        self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool = False, is_in_tree: bool = False
-    ) -> int:
+    def count(self, ino: int, *, is_expected: bool, is_removal: bool) -> int:
         """Count a change in a directory without a lease, and decide whether to request one.
 
-        Return the largest number of entries that is worth loading, or 0 if no lease should be requested. `saves_lease` means
-        that the change also involves a leased directory, which the mount would otherwise have to return. `is_in_tree` means
-        that the change is a removal below a pruned directory (tree_removal.py).
+        Return the largest number of entries that is worth loading, or 0 if no lease should be requested. `is_expected` means
+        that the change continues work in other directories, so that the mount need not wait for further changes in this one.
         """
         history, now_s = self._history(ino), self._clock()
         if now_s < history.contended_until_s:
@@ -81,47 +69,14 @@ class Demand:
             history.changes, history.removals, history.needed = 0, 0, CHANGES_MIN
         history.changed_s = now_s
         history.changes += 1
-        history.removals = history.removals + 1 if is_removal and self.is_removing(ino) else int(is_removal)
-        may_ask_early = history.needed == CHANGES_MIN
-        may_be_in_tree = is_removal and self._tree_directories > 0 and now_s < self._tree_until_s
-        if not self.bulk.covers(ino):
-            history.changes = min(history.changes, history.removals)
-            # A job that removes its previous checkpoint, and then its marker, must not claim the directory of all checkpoints.
-            may_ask_early &= history.removals > int(loses_subdirectory)
-            may_be_in_tree &= history.removals == 1
-        if is_in_tree and history.needed == CHANGES_MIN:
-            entries_max = _ANY_SIZE
-        elif may_ask_early and may_be_in_tree:
-            self._tree_directories -= 1
-            entries_max = _ANY_SIZE
-        elif history.changes >= history.needed or (may_ask_early and (saves_lease or self.bulk.has_made(ino))):
-            changes = history.needed if is_removal else max(history.needed, bulk_work.BULK_FILES)
-            entries_max = _ANY_SIZE if history.removals > history.needed else changes * ENTRIES_PER_CHANGE
-        elif may_ask_early and self.bulk.covers_only_process(ino):
-            entries_max = CHANGES_MIN * ENTRIES_PER_CHANGE  # this may be its only change here
-        else:
+        history.removals = history.removals + 1 if is_removal else 0
+        asks_early = is_expected and history.needed == CHANGES_MIN
+        if history.changes < history.needed and not asks_early:
             return 0
+        uses_entries = history.removals > history.needed or (is_removal and asks_early)
+        entries_max = _ANY_SIZE if uses_entries else history.needed * ENTRIES_PER_CHANGE
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)
         return entries_max
-
-    def note_removal(self, directory: int) -> None:
-        """Record that a removal of one of the directory's entries has been answered."""
-        self._removed_s.put(directory, self._clock())
-
-    def is_removing(self, directory: int) -> bool:
-        """Return whether a removal in the directory would follow the last one without a pause."""
-        removed_s = self._removed_s.peek(directory)
-        return removed_s is not None and self._clock() < removed_s + bulk_work.PAUSE_S
-
-    def removed(self, ino: int) -> None:
-        """Record that this mount has removed an inode, which may be part of removing a tree.
-
-        This has an effect only if the inode is a directory from which the mount has been removing entries without a lease.
-        """
-        if (history := self._histories.get(ino)) is not None and history.removals:
-            self._histories.drop(ino)
-            self._tree_directories = TREE_DIRECTORIES
-            self._tree_until_s = self._clock() + IN_A_ROW_S
 
     def is_contended(self, ino: int) -> bool:
         history = self._histories.peek(ino)

@@ -24,7 +24,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
 from keelfs.client.cache.staleness import Overtakes
-from keelfs.client.lease.demand import REMOVALS, Demand
+from keelfs.client.lease.demand import Demand
 from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
@@ -41,9 +41,8 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
 
 _Answer = asyncio.Future[pb.Response]
-#: A lease is returned after one to two such periods without bulk work or removals. If the mount died with it, other mounts
-#: would have to wait for its session to expire.
-IDLE_S: Final = 1.0
+#: A lease is returned after one to two such periods without a change, so that other mounts need not recall it.
+IDLE_S: Final = 5.0
 # The number of directories returned per frame, and roughly the number of inodes dropped per iteration of the event loop.
 _RETURN_STEP: Final = 1024
 _LISTED_TRASH_MAX: Final = 1024
@@ -68,10 +67,9 @@ class HeldDirectories:
     """The leases of one mount."""
 
     def __init__(self, link: SessionLink) -> None:
-        self.state = LocalState()
+        self.state = LocalState(self._freed)
         self.journal = Journal(link, self._applied, self.return_all)
-        self.demand = Demand(time.monotonic, lambda ino: max(link.events.parent_of.ask(ino), default=0))
-        self.bulk = self.demand.bulk
+        self.demand = Demand(time.monotonic)
         self.rotation = Rotation(link)
         self.tree_removal = TreeRemoval(self.state, time.monotonic)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
@@ -102,23 +100,20 @@ class HeldDirectories:
 
     # --- acquiring ---
 
-    def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool, loses_subdirectory: bool) -> None:
+    def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
         """Count a change in a directory without a lease (see Demand.count), and request the lease if that is worthwhile.
 
         The directory is then in `acquiring` until the service has answered.
         """
         if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
             entries_max, is_partial = 0, True
-            is_worthwhile = is_removal or self.bulk.covers(ino)
         else:
-            in_tree = is_removal and self.tree_removal.is_pruning(self.state.subdirectories.get(ino, 0))
-            entries_max = self.demand.count(
-                ino, saves_lease=saves_lease, is_removal=is_removal, loses_subdirectory=loses_subdirectory, is_in_tree=in_tree
-            )
+            # Work that has earned the lease on a directory is likely to go on below it.
+            is_expected = saves_lease or ino in self.state.subdirectories or (is_removal and self.tree_removal.is_under_way)
+            if not (entries_max := self.demand.count(ino, is_expected=is_expected, is_removal=is_removal)):
+                return
             is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
-            is_worthwhile = entries_max > 0
-        if is_worthwhile:
-            self._request(ino, entries_max, is_partial, _Purpose.REMOVAL if is_removal else _Purpose.OTHER_CHANGE)
+        self._request(ino, entries_max, is_partial, _Purpose.REMOVAL if is_removal else _Purpose.OTHER_CHANGE)
 
     def _request(self, ino: int, entries_max: int, is_partial: bool, purpose: _Purpose) -> None:
         self._touched[ino] = set()
@@ -141,7 +136,7 @@ class HeldDirectories:
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             tick = self._unwatched.tick
             response = await self._link.sender.send(request, change=False)
-            self._take(response.lease, self._touched[ino], tick, None if purpose is _Purpose.AHEAD else ino)
+            self._take(response.lease, self._touched[ino], tick)
             if purpose is not _Purpose.OTHER_CHANGE:
                 self._request_ahead(self.tree_removal.after_lease(ino, is_awaited=purpose is _Purpose.REMOVAL))
         except FsError as error:
@@ -221,28 +216,25 @@ class HeldDirectories:
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
             if response.parent_attr:
-                self.rotation.count_remote_change(named[0], sent_s, may_join=kind in REMOVALS or self.bulk.covers(named[0]))
+                self.rotation.count_remote_change(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
-                self._take(response.lease, set(), tick, named[0])
+                self._take(response.lease, set(), tick)
             elif kind in _MOVING:
                 # Without a lease on the parent, only the answer shows which inodes were moved or removed. If they are
                 # leased, their local records are stale now.
                 moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
                 self.hand_over(moved)
                 named = named + moved
-                if kind in REMOVALS:
-                    self.demand.removed(moved[0])
         # A lease or load in flight may have been read before this change. The change has just left `_remote`, so without this
         # record the stale copies would be accepted.
         for touched in self._touched.values():
             touched.update(named)
 
-    def _take(self, lease: pb.Lease, touched: set[int], tick: int, earned_in: int | None) -> None:
+    def _take(self, lease: pb.Lease, touched: set[int], tick: int) -> None:
         """Load a granted lease into the local state, or return it if it cannot be used.
 
         `touched` has the inodes that this mount may have changed at the service since it requested the lease. `tick` is the
-        value of `_unwatched.tick` at that request, which shows whether the directory's watch has ended since. `earned_in` is
-        the directory with the work that has earned the lease, or None for a lease that was requested ahead.
+        value of `_unwatched.tick` at that request, which shows whether the directory's watch has ended since.
         """
         # A lease ends with the stream on which it was granted.
         if self._stream is None:
@@ -256,16 +248,15 @@ class HeldDirectories:
             # request, or be about to, for a removal that is still in the journal.
             is_outdated |= lease.ino in self._invalidated or self.journal.reached(self._trash_gate) is not None
         # Local changes must not be made until a failed journal has been replayed.
-        if is_outdated or self.is_ending or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
+        if is_outdated or self.is_ending or self.journal.has_failed or not formats.NUMBERED <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
-        is_for_process = earned_in is not None and self.bulk.covers_only_process(earned_in)
         # If spills are allowed, the inline limit must be at least 1, because the core refuses spills under a limit of 0.
-        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl, for_process=is_for_process)
-        if earned_in is None or not self.bulk.covers(earned_in):
-            self.state.for_removals.add(lease.ino)
+        self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)
+        # An earlier worker's changes may have higher numbers than any that was logged.
+        self.state.advance(max(self.journal.last, self.journal.early.confirmed))
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
             self.note_trash_listing(lease.ino)
@@ -315,7 +306,6 @@ class HeldDirectories:
             # Recalls are routine in a rotation, so they are no reason to back off.
             if target != self.rotation.directory:
                 self.demand.recalled(target)
-                self.journal.when_answered(self.journal.last, partial(self.bulk.note_written_back, target, time.monotonic()))
             self.hand_over((target,))
         # Speed up the journal, because the reply waits for it. If the slow upload of a pack delayed the reply for a lease
         # period, the leader would revoke the lease.
@@ -342,7 +332,6 @@ class HeldDirectories:
             # until then they would lack the entry.
             self._invalidate_trash()
         self.state.drop(ino)
-        self.demand.removed(ino)
         self.departures.mark(ino)
         # Until the service has the removal, it would answer as if the inode still existed. The removal is not in the journal
         # yet, so `journal.last` would be too low.
@@ -371,17 +360,6 @@ class HeldDirectories:
         self._forget_all()
         for start in range(0, len(directories), _RETURN_STEP):
             self._give_back(*directories[start : start + _RETURN_STEP])
-
-    def note_local_change(self, directory: int, *, is_removal: bool, made: int) -> None:
-        """Keep an idle directory for another period if a change of its names justifies that. `made` is a new subdirectory."""
-        state = self.state
-        if self.bulk.covers(directory):
-            state.idle.remove(directory)
-        elif is_removal and self.demand.is_removing(directory):
-            state.idle.remove(directory)
-            state.for_removals.add(directory)
-        elif made:
-            state.idle.add(made)
 
     def _return_idle(self) -> None:
         """Return the directories that have been idle for a period, and then begin the next period."""
@@ -476,6 +454,10 @@ class HeldDirectories:
         self.journal.when_answered(self.journal.last, send_return)
 
     # --- answers to the journal ---
+
+    def _freed(self, number: int) -> None:
+        if self.journal.packer is not None:
+            self.journal.packer.freed(number)
 
     def _applied(self, request: pb.Request, response: pb.Response) -> None:
         attr = Attr(response.attr)

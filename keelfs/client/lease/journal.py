@@ -1,4 +1,4 @@
-"""The journal: the changes that a mount has answered itself and the metadata service has not answered yet.
+"""The journal: the changes that a mount has applied itself, and that the metadata service has not logged yet.
 
 The service gets all changes of a mount in the order in which the mount made them (invariant L2). Once a request is submitted to
 the session, the session keeps that order: it resends the request after a lost connection, and the service applies it exactly
@@ -9,8 +9,12 @@ Changes of names wait in the queue too, until batcher.py seals their batch. They
 Each change refers to its unanswered predecessor, so after refusing one change, the service refuses the later ones too. When all
 these refusals have arrived, a *replay* (replay.py) sends the refused changes and then the queued ones, one by one.
 
-Each change creates a new local version, which also identifies the change. So an inode's version shows whether the service has
-the inode's last change.
+The leader also has each change in memory (early_replies.py), and logs it by itself if the journal is slow. The journal's own
+request is then refused, and the replay skips the change. A change that is neither logged nor confirmed by then is *withdrawn*:
+no program has seen it succeed, so the service decides it like any change without a lease.
+
+Each change creates a new local version, which is also its number. So an inode's version shows whether the service has the
+inode's last change.
 
 Invariants
  - `_order` has the versions of the oldest unanswered change and of all later changes, ascending. `_costs` has only the
@@ -36,6 +40,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.batcher import Batcher
+from keelfs.client.lease.early_replies import EarlyReplies
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
 from keelfs.client.lease.replay import JournalReplay, LocalChange
@@ -56,7 +61,7 @@ class _Queued(NamedTuple):
     """A change in the journal's queue: either a local change or a *follower*.
 
     A local change was applied by the mount, and `version` identifies it. `attr` and `name` describe the affected inode after
-    the change.
+    the change. `was_sent` is set once the service has refused it.
 
     A follower is a change that the service decides, but that must not overtake the journal. Here `version` identifies the local
     change that it follows. Only a follower has the `answer` that its caller waits for, and the caller's request `id`.
@@ -70,6 +75,7 @@ class _Queued(NamedTuple):
     batch: Batch | None = None
     answer: _Answer | None = None
     id: int = 0
+    was_sent: bool = False
 
 
 class Losses:
@@ -140,6 +146,7 @@ class Journal:
         self._following: dict[_Answer, _Queued] = {}  # followers in flight that depend on a write-back request
         self._failed: list[_Queued] = []
         self._is_stopped = False  # from a failure until the replay has emptied the queue
+        self._logged = 0  # the number up to which the changes are known to be in the log, although they may be unanswered
         self._replay: JournalReplay | None = None
         self._replaying: asyncio.Task[None] | None = None
         self._pack_ready = asyncio.Event()
@@ -154,6 +161,9 @@ class Journal:
         self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None
         # Called with the requests of a batch, just before the run that replaces them is submitted to the session.
         self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None
+        # Called with a change that the replay does not send. Its outcome is as in early_replies.Outcome.
+        self.on_skipped: Callable[[pb.Request, FsError | None], None] = lambda request, outcome: None
+        self.early = EarlyReplies(link.sender)
         self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
         self.losses = Losses()
@@ -188,8 +198,18 @@ class Journal:
         self, local_change: LocalChange, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int
     ) -> None:
         """Add a change that was applied locally. `pack` is the pack with its data, if any. For `acl_bytes`, see Batch.take."""
+        request = local_change.request
+        assert self.last < version == request.last_change, "L2"
+        # Encode the change first, because its pack will replace its data, and the session will give it another `after`.
+        request.after = self.last if self._order else 0
+        encoded, request.after = request.SerializeToString(), 0
+        self._enqueue(local_change, kind, version, cost_bytes, pack, acl_bytes)
+        self.early.send(version, encoded)  # last, because the takeover records must have the change (invariant T2)
+
+    def _enqueue(
+        self, local_change: LocalChange, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int
+    ) -> None:
         request, attr, name = local_change
-        assert version not in self._costs, "L2"
         batch = self.batcher.add(request, kind, attr, version, not self._is_stopped, acl_bytes)
         self.last = version
         self._order.append(version)
@@ -215,7 +235,7 @@ class Journal:
         """
         changes = []
         for part in parts:
-            self.last += 1
+            self.last = max(self.last + 1, part.request.last_change)
             self._order.append(self.last)
             self._costs[self.last] = 0
             changes.append(_Queued(part.request, self.last, attr=part.attr))
@@ -307,6 +327,7 @@ class Journal:
             # if the lease is revoked and another mount removes them.
             if opened := list(filter(self._link.session.is_open, batch.files)):
                 self._sender.send_frame(pb.ClientFrame(opened=opened))
+            request.first_change, request.last_change = changes[0].version, changes[-1].version
             self.on_batch([change.request for change in changes])
             self._ship(request, changes)
 
@@ -371,6 +392,18 @@ class Journal:
             self.packer.hurry()
         self._sender.flush()
 
+    def heard(self, frame: pb.ServerFrame) -> None:
+        """Take what a frame says about the changes that the leader holds."""
+        self.early.replied(frame.held)
+        if frame.logged:
+            self._logged = max(self._logged, frame.logged)
+            # Do not wait for the store, nor send data that the service would refuse.
+            if any(change.answer is None and change.version <= frame.logged for change in self._queue):
+                self._stop()
+                self._replay_if_due()
+        if frame.declined:
+            self._push(self.last)
+
     def _on_answer(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
         self._in_flight -= 1
         error = answer.exception()
@@ -405,8 +438,10 @@ class Journal:
     # --- after a refusal ---
 
     def _fail(self, change: _Queued) -> None:
-        # Drop the pack, so that the replay does not count this commit in `Packer.sent` a second time.
-        self._failed.append(change._replace(pack=None))
+        self._failed.append(change._replace(was_sent=True))
+        self._stop()
+
+    def _stop(self) -> None:
         if not self._is_stopped:
             # Stop before sealing, which would otherwise send the queue ahead of the failed change. The local state now shows a
             # change that the service lacks, so `_on_failed` must prevent new changes from building on it.
@@ -419,7 +454,7 @@ class Journal:
 
         An earlier start would miss the changes whose refusals are still to come, and replay them out of order.
         """
-        if self._failed and not (self._in_flight or self._following or self._replaying) and self._aside_files is not None:
+        if self._is_stopped and not (self._in_flight or self._following or self._replaying) and self._aside_files is not None:
             # Restore the original order. A follower has the version of the local change before it, and sorts after that change.
             failed = sorted(self._failed, key=lambda change: (change.version, change.answer is not None))
             self._queue.extendleft(reversed(failed))
@@ -432,10 +467,15 @@ class Journal:
         They count as answered only at the end, so that fsync and umount wait until refused files have been set aside.
         """
         replayed: list[_Queued] = []
+        await self._learn_logged()
         replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, replayed[-1].version))
+        unused_packs: set[FilePack] = set()  # those that the leader's spills may have made needless
         while self._queue:
             change = self._queue[0]
-            while change.pack is not None and not change.pack.ready:
+            if (pack := change.pack) is not None and self.packer is not None and self._is_logged(change.request):
+                self.packer.spilled_by_leader(pack)
+                unused_packs.update(() if self._error_of(change.version) else (pack,))
+            while pack is not None and not pack.ready:
                 self._pack_ready.clear()
                 self._push(self.last)
                 await self._pack_ready.wait()
@@ -446,9 +486,9 @@ class Journal:
                 self._pass_on(change, change.answer)
                 continue
             replayed.append(change)
-            await _run_replay_step(replay.change(LocalChange(change.request, change.attr, change.name)), replay)
-            if change.pack is not None and self.packer is not None:
-                self.packer.sent(change.pack)
+            await self._replay_change(change, replay)
+            if pack is not None and self.packer is not None and not change.was_sent:
+                self.packer.sent(pack)
         # The queue is empty, and this loop will not read it again. Followers that arrive during `finish` must be sent directly,
         # or they would wait forever. `has_failed` stays true, so no new lease is accepted yet.
         self._is_stopped = False
@@ -459,18 +499,65 @@ class Journal:
             self.on_set_aside([change.request for change in replayed])
             # The caches still show the changes that were set aside.
             self._link.forget_all()
+        elif self.packer is not None:
+            for pack in unused_packs:
+                if replay.is_ownerless(pack.slice):
+                    self.packer.discard(pack)
         self._replay = self._replaying = None
         for change in replayed:
             self._given_up.pop(change.version, None)
         self._remove(replayed)
         self._replay_if_due()
 
+    async def _learn_logged(self) -> None:
+        """Make the leader log what it holds, and learn how far that is. From then on, only the replay applies changes."""
+        numbered = [
+            change.version for change in self._queue if change.request.last_change and not self._error_of(change.version)
+        ]
+        self.early.flush()
+        while numbered:
+            try:
+                response = await self._sender.send(pb.Request(log_held=pb.LogHeld()), change=False)
+            except FsError as error:
+                if error.errno == errno.ETIMEDOUT:
+                    continue
+                self._given_up.update(dict.fromkeys(numbered, FsError(errno.EIO, error.detail)))
+            else:
+                self._logged = max(self._logged, response.last_change)
+            return
+
+    def _is_logged(self, request: pb.Request) -> bool:
+        return 0 < request.last_change <= self._logged
+
+    def _error_of(self, version: int) -> FsError | None:
+        """Return why the outcome of a change is unknown, so that it must not be sent again, or None."""
+        ended_until, session_error = self._ended
+        return self._given_up.get(version, session_error if version <= ended_until else None)
+
+    async def _replay_change(self, change: _Queued, replay: JournalReplay) -> None:
+        request = change.request
+        is_logged = self._is_logged(request)
+        # A commit is never withdrawn, because the writes of its data have returned.
+        if is_logged or request.last_change <= self.early.confirmed or request.HasField("commit_slices"):
+            await _run_replay_step(replay.change(LocalChange(request, change.attr, change.name), is_logged=is_logged), replay)
+            return
+        unknown = self._error_of(change.version)
+        outcome = Refusal(errno.EAGAIN, "the lease has ended") if unknown is None else FsError(errno.EIO, unknown.detail)
+        self.on_skipped(request, outcome)
+        self.early.tell(change.version, outcome)
+
     async def _send_again(self, request: pb.Request, version: int) -> None:
         """Send one change of a replay, and wait for its answer. Raises FsError if it is refused or must not be sent again."""
-        ended_until, session_error = self._ended
-        error = self._given_up.get(version, session_error if version <= ended_until else None)
-        if error is not None:
+        if self._is_logged(request):
+            self.on_skipped(request, None)
+            if request.HasField("create"):  # the leader counts the file as open, perhaps since after its release
+                self._link.session.hold(request.create.ino)
+                self._sender.release(request.create.ino)
+            return
+        if (error := self._error_of(version)) is not None:
             raise FsError(error.errno, error.detail)
+        # With its number, the change would make earlier ones that were set aside look as if they had been logged.
+        request.first_change = request.last_change = 0
         # The old predecessor may have been refused, which would cancel this change again. A replay sends one change at a time,
         # so it needs no chain.
         request.after = 0
@@ -486,6 +573,7 @@ class Journal:
         # change.
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
+        self.early.confirm(self._order[0] - 1 if self._order else self.last)
         while self._waiters and self.has_answers(self._waiters[0][0]):
             self._waiters.pop(0)[1]()
 
@@ -501,6 +589,18 @@ class Journal:
             then()
         else:
             insort(self._waiters, (last, then), key=itemgetter(0))
+
+    def is_confirmed(self, last: int) -> bool:
+        """Return whether every change up to the version `last` would survive this mount."""
+        return min(last, self.last) <= self.early.confirmed
+
+    def confirmed(self, last: int) -> asyncio.Future[None] | None:
+        """Return a future that completes when `is_confirmed` is true, or None if it already is."""
+        if self.is_confirmed(last):
+            return None
+        future = self._loop.create_future()
+        self.early.when_confirmed(min(last, self.last), partial(_finish, future))
+        return future
 
     def reached(self, last: int) -> asyncio.Future[None] | None:
         """Send the changes up to `last` now.

@@ -23,7 +23,7 @@ from keelfs.client.lease.partial_directories import PartialDirectories
 from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
-from keelfs.core.inode import acl_store, ancestors
+from keelfs.core.inode import acl_store
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DIRECTORY_TYPE, LEASED_LEVELS, Inode, StateSettings
@@ -152,15 +152,13 @@ class LocalState:
       restriction. It is reset when the last lease ends, and whenever the service grants a new lease.
     """
 
-    def __init__(self) -> None:
-        self.store = LocalStore()
+    def __init__(self, on_freed: Callable[[int], None] = lambda number: None) -> None:
+        """`on_freed` is as in LocalStore."""
+        self._on_freed = on_freed
+        self.store = LocalStore(on_freed)
         self.directories: OrderedDict[int, bytes] = OrderedDict()
         self.levels: dict[int, int] = {}
-        self.idle: set[int] = set()  # directories without bulk work or a removal since the last idle check
-        self.for_removals: set[int] = set()  # directories without bulk work, in which only removals may be local
-        self.for_process: set[int] = set()  # directories that only the bulk work of one process has earned
-        # The files that came with those leases, or that others have opened for writing. Only their names may change locally.
-        self.older_files: set[int] = set()
+        self.idle: set[int] = set()  # directories without a change since the last idle check
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
         self.in_trash: set[int] = set()  # inodes whose lease allows only removals (Lease.in_trash)
@@ -187,18 +185,6 @@ class LocalState:
         """Return an inode, which must be in `inodes`."""
         return self.store.inode(ino)
 
-    def has_contents(self, number: int) -> bool:
-        """Whether the bytes of an inline slice are here. If so, some file still uses the slice."""
-        return self.store.get(keys.inline(number)) is not None
-
-    def allows_only_removals(self, ino: int) -> bool:
-        """Return whether other changes of an inode in the local state must go to the service."""
-        if ino in self.in_trash or ino in self.for_removals:
-            return True
-        if not self.for_removals or ino in self.directories:
-            return False
-        return not self.for_removals.isdisjoint(ancestors.parents_of(self.store, self.inode(ino)))
-
     def lacks(self, kind: str, message: Any) -> bool:
         """Return whether a local change must first fetch a directory entry or quota headroom (HeldDirectories.fetch)."""
         if self.partial.unloaded and self.partial.unknown(self.store, footprint.names(kind, message)):
@@ -220,13 +206,9 @@ class LocalState:
 
     # --- leases ---
 
-    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool, for_process: bool = False) -> None:
-        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes` and `acl` are the volume's settings.
-
-        `for_process` means that the lease does not serve all programs.
-        """
-        if for_process:
-            self.for_process.add(lease.ino)
+    def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
+        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes` and `acl` are the volume's settings."""
+        self.advance(lease.last_change)
         self._load_records(lease, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
@@ -274,8 +256,6 @@ class LocalState:
                 directory.put_entry(store, parent, name, ino, kind, keys.number_at(key, 9))
                 if keys.inode(ino) in records:
                     self.names[ino] = name
-                    if parent in self.for_process:
-                        self.older_files.add(ino)
                 elif kind == DIRECTORY_TYPE and name != trash.NAME:
                     self.subdirectories[ino] = parent
             elif not key.startswith(keys.ACL):
@@ -300,8 +280,6 @@ class LocalState:
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
             self.idle.discard(ino)
-            self.for_removals.discard(ino)
-            self.for_process.discard(ino)
             self.subdirectories.pop(ino, None)
             if not self.directories:
                 self.owners = None
@@ -317,7 +295,6 @@ class LocalState:
         inode_removal.remove(store, self._context(0), inode)
         self.inodes.remove(ino)
         self.in_trash.discard(ino)
-        self.older_files.discard(ino)
         self.names.pop(ino, None)
         return dropped
 
@@ -349,15 +326,14 @@ class LocalState:
 
     def clear(self) -> None:
         """Forget everything."""
-        self.store = LocalStore()
+        for number, _ in self._contents:
+            self._on_freed(number)
+        self.store = LocalStore(self._on_freed)
         self._begin_run()
         self.directories.clear()
         self.owners = None
         self.levels.clear()
         self.idle.clear()
-        self.for_removals.clear()
-        self.for_process.clear()
-        self.older_files.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
         self.in_trash.clear()
@@ -398,8 +374,6 @@ class LocalState:
             if type(op) is entry.MkDir:
                 # A new directory is leased from the start, under its parent's limit.
                 self.directories[ino], self.levels[ino] = limit, self.levels[parent] - 1
-                if parent in self.for_process:
-                    self.for_process.add(ino)
         return result
 
     def _begin_run(self) -> None:

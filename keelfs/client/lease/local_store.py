@@ -8,7 +8,7 @@ Records that only the servers need are discarded: used numbers, orphans, digests
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
@@ -34,9 +34,13 @@ _GROUP: Final = 9  # the length of a key's prefix that holds the kind and the in
 
 
 class LocalStore:
-    """Implements txn.WriteTxn. `variable_bytes` is the total size of extents, extended attributes, link targets and names."""
+    """Implements txn.WriteTxn. `variable_bytes` is the total size of extents, extended attributes, link targets and names.
 
-    def __init__(self) -> None:
+    `on_freed` is called with the number of each inline slice that is deleted.
+    """
+
+    def __init__(self, on_freed: Callable[[int], None] = lambda number: None) -> None:
+        self._on_freed = on_freed
         self._values: dict[bytes, bytes] = {}
         self._unencoded: dict[bytes, Inode] = {}  # inodes that are encoded only when `get` needs their bytes
         self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that can be scanned, grouped by kind and inode
@@ -93,6 +97,8 @@ class LocalStore:
         value = self._values.pop(key, None)
         if value is None:
             return
+        if key[0] == keys.INLINE[0]:
+            self._on_freed(keys.number_at(key))
         if key[0] in _VARIABLE:
             self.variable_bytes -= len(value)
         if key[0] in _SCANNED:

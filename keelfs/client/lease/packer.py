@@ -5,7 +5,8 @@ uploads the pack as one slice, and rewrites the commits to refer to it. The jour
 
 The program's `close` has returned before the upload, so the data must not be lost. But a lease recall must not wait for a
 broken store either. So if the upload fails or takes too long, the commits are sent unchanged, and their data spills into the
-metadata. The packer then pauses. During the pause, `close` waits for the store and reports the store's errors.
+metadata. So it does if the leader has logged the commits by itself meanwhile. The packer then pauses.
+During the pause, `close` waits for the store and reports the store's errors.
 
 The journal is sent in order, so one user's fsync waits for all users' packs. While several users make changes, the data that
 waits in packs is therefore limited to a *window*: the amount that the store accepts with little delay. When the window is full,
@@ -34,8 +35,10 @@ from keelfs.client.session.id_ranges import IdRanges
 from keelfs.core.model import SPILL_MAX
 from keelfs.protos import meta_pb2 as pb
 
-#: How long a pack accepts more files.
-OPEN_S: Final = 0.5
+#: How long a pack accepts more files. Its upload must end before the leader stops holding the commits, after a second.
+OPEN_S: Final = 0.25
+#: A larger file is stored before its `close` returns, because its data would have to travel to the leader as well.
+FILE_BYTES_MAX: Final = 64 << 10
 #: The timeout of an upload is UPLOAD_S. Once another mount waits for the upload, RECALLED_S applies, which is well within a
 #: lease period.
 UPLOAD_S: Final = 10.0
@@ -61,13 +64,14 @@ _log = get_logger(__name__)
 class FilePack:
     """The commits of small files whose data is uploaded as one slice.
 
-    `first` is the slice number that the first commit's data has in the local state. `parts` has the commits' data. `ready` is
-    set once the commits can be sent, because the pack is stored or has spilled.
+    `members` has the slice numbers that the commits' data has in the local state, and `parts` that data. `ready` is set once
+    the commits can be sent, because the pack is stored or has spilled.
     """
 
     slice: int
-    first: int
     size: int = 0
+    members: set[int] = field(default_factory=set)
+    has_lost_member: bool = False
     ready: bool = False
     commits: list[pb.CommitSlices] = field(default_factory=list)
     parts: list[bytes] = field(default_factory=list)
@@ -157,21 +161,26 @@ class Packer:
             piece.data, piece.size = data, len(data)
         return sum(map(len, encrypted)) <= SPILL_MAX
 
-    def add(self, commit: pb.CommitSlices, parts: list[bytes], is_used: Callable[[int], bool]) -> FilePack:
+    def freed(self, number: int) -> None:
+        """Record that no file in the local state uses an inline slice any more."""
+        if self.filling is not None and number in self.filling.members:
+            self.filling.has_lost_member = True
+
+    def add(self, commit: pb.CommitSlices, parts: list[bytes]) -> FilePack:
         """Add a locally applied commit to a pack, and return that pack.
 
-        `is_used` returns whether a file still refers to a local slice. A commit joins a pack only while the data of the pack's
-        first commit is in use. Otherwise there could be a moment between two commits when no file refers to the pack, and the
-        service would delete it (invariant L5).
+        A commit joins a pack only while the data of all its earlier commits is in use. Any of them may become the pack's first
+        owner (replay.py). If its file were gone before this commit, the service would delete the pack (invariant L5).
         """
         pack, size = self.filling, sum(map(len, parts))
-        if pack is None or pack.size + size > self.pack_bytes or len(pack.commits) >= _COMMITS_MAX or not is_used(pack.first):
+        if pack is None or pack.size + size > self.pack_bytes or len(pack.commits) >= _COMMITS_MAX or pack.has_lost_member:
             self.close_pack()
             assert self._next_slice is not None
-            pack = self.filling = FilePack(self._next_slice, commit.slices[0].slice)
+            pack = self.filling = FilePack(self._next_slice)
             pack.timers.append(self._clock.call_later(OPEN_S, self.close_pack))
             self._next_slice = None
         pack.commits.append(commit)
+        pack.members.update([piece.slice for piece in commit.slices])
         pack.parts += parts
         pack.size += size
         self.unstored_bytes += size
@@ -211,6 +220,20 @@ class Packer:
             self._finish(pack)
         self.filling = self._next_slice = None
 
+    def spilled_by_leader(self, pack: FilePack) -> None:
+        """Handle a pack of which the leader has logged a commit with its data, because the pack was too slow."""
+        if pack is self.filling:
+            self.filling = None
+        if pack.ready and self.is_paused:
+            return
+        self._pause(pack, "the leader has stopped waiting for the upload")
+        if not pack.ready:
+            self._finish(pack)
+
+    def discard(self, pack: FilePack) -> None:
+        """Delete a stored pack to which no commit refers."""
+        self._uploader.run_in_background(self._uploader.discard(pack.slice, pack.size))
+
     def _spill_after(self, pack: FilePack, seconds: float) -> None:
         pack.timers.append(self._clock.call_later(seconds, partial(self._spill, pack, f"no answer within {seconds:g} s")))
 
@@ -238,8 +261,12 @@ class Packer:
         self._window_bytes = max(int(unstored_bytes * allowed_s / max(took_s, allowed_s / 2)), WINDOW_MIN)
 
     def _spill(self, pack: FilePack, reason: str) -> None:
-        if pack.ready:
-            return
+        if not pack.ready:
+            self._pause(pack, reason)
+            self._finish(pack)
+            self.on_ready()
+
+    def _pause(self, pack: FilePack, reason: str) -> None:
         now_s = self._clock.time()
         if not self.is_paused:
             if now_s >= self._paused_until_s + PAUSES.max_s:
@@ -252,8 +279,6 @@ class Packer:
             bytes=pack.size,
             close_waits_for_s=round(self._paused_until_s - now_s),
         )
-        self._finish(pack)
-        self.on_ready()
 
     def _finish(self, pack: FilePack) -> None:
         for timer in pack.timers:

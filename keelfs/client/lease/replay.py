@@ -87,10 +87,10 @@ class JournalReplay:
         self._shielding: set[int] = set()
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
-        self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
+        self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused or spilled, and their digests
 
-    async def change(self, local_change: LocalChange) -> None:
-        """Replay the journal's next change."""
+    async def change(self, local_change: LocalChange, *, is_logged: bool = False) -> None:
+        """Replay the journal's next change. `is_logged` means that the leader has logged it itself, and without its pack."""
         request, attr = local_change.request, Attr(local_change.attr)
         kind = request.WhichOneof("op") or ""
         message, ino = getattr(request, kind), attr.ino
@@ -113,6 +113,12 @@ class JournalReplay:
             if local_change.name:
                 self._intended_names.setdefault(ino, (attr.fields.parent, local_change.name))
             await self._replay_update(request, kind, attr)
+            if is_logged and (first := self._give_pack_an_owner(request.commit_slices)) is not None:
+                self._ownerless[first.slice] = first.digests
+
+    def is_ownerless(self, pack: int) -> bool:
+        """Whether no commit has registered this stored pack."""
+        return pack in self._ownerless
 
     async def locate(self, request: pb.Request) -> None:
         """Fetch the paths of a follower's inodes. Otherwise `forbids` would count those with unknown paths as exposed."""

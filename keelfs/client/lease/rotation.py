@@ -77,7 +77,7 @@ class Rotation:
         if (sample := self._samples.get(ino)) is not None and (overlaps or sample.contended_until_s > -math.inf):
             sample.contended_until_s = self._clock() + QUIET_S
 
-    def count_remote_change(self, ino: int, sent_s: float, *, may_join: bool = True) -> None:
+    def count_remote_change(self, ino: int, sent_s: float) -> None:
         """Count a change of names that the service has decided, and join the directory's rotation if that may be faster."""
         if self.directory:
             self.changes += ino == self.directory
@@ -97,7 +97,7 @@ class Rotation:
         shorter_s, sample.previous_s = min(elapsed_s, sample.previous_s), elapsed_s
         if not shorter_s or now_s >= sample.contended_until_s:
             return
-        if may_join and sample.waited_s > _WAITING_FRACTION * elapsed_s and self._may_wait(ino):
+        if sample.waited_s > _WAITING_FRACTION * elapsed_s and self._may_wait(ino):
             self.directory = ino
             self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
 

@@ -1,7 +1,8 @@
 """Decides who answers a request: this mount from its local state, or the metadata service (docs/concepts/leases.md).
 
 A change is local if the mount's leases cover its whole *footprint*: the inodes that it reads or changes. A local change is
-applied, answered and added to the journal. A local refusal is final, because no other mount can have changed these inodes.
+applied and added to the journal, and its caller gets the answer when the leader has it too (early_replies.py). A local refusal
+is final, because no other mount can have changed these inodes. A refusal or a read that shows an unconfirmed change waits too.
 
 Otherwise the mount may first ask for leases on the missing directories (demand.py). If the change is still not local, the mount
 drops the footprint's inodes from its local state, and sends the change to the service behind the journal.
@@ -11,8 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -24,7 +24,7 @@ from keelfs.client.lease.batch import begins_batch
 from keelfs.client.lease.demand import REMOVALS
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
-from keelfs.client.lease.packer import Packer
+from keelfs.client.lease.packer import FILE_BYTES_MAX, Packer
 from keelfs.client.lease.replay import LocalChange
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
@@ -32,7 +32,7 @@ from keelfs.core.declaration import Does, Leased
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
-from keelfs.core.model import SPILL_MAX, Ino
+from keelfs.core.model import Ino
 from keelfs.core.operations import SUBJECTS, changes_that, changes_with
 from keelfs.core.snapshots import namespace
 from keelfs.core.tree import trash
@@ -45,7 +45,6 @@ _Answer = asyncio.Future[pb.Response]
 _NAME_FIELDS: Final = {kind: ("name", "name2")[: len(fields.parents)] for kind, fields in footprint.FIELDS.items()}
 #: Changes that do not depend on the journal.
 _INDEPENDENT: Final = changes_with(Leased.OVERTAKES)
-_CREATING: Final = changes_that(Does.ADD_NAME) - changes_that(Does.REMOVE_NAME)
 _SUMMING_UP: Final = changes_that(Does.SUM_UP)
 
 _log = get_logger(__name__)
@@ -70,7 +69,7 @@ class Router:
         return self.state.version
 
     def covers(self, ino: int) -> bool:
-        return ino in self.leased and ino not in self.state.older_files and not self.state.allows_only_removals(ino)
+        return ino in self.leased and ino not in self.state.in_trash
 
     def pack_with(self, packer: Packer, buffer_bytes: int) -> None:
         """Store small files in the background. Their local copies take at most a quarter of the buffer."""
@@ -81,7 +80,8 @@ class Router:
         return self.journal.reached(self.journal.last)
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        return self.journal.batcher.closing(ino)
+        last_change = self.state.inode(ino).version if ino in self.state.inodes else self.held.gate
+        return self.journal.batcher.closing(ino) or self.journal.confirmed(last_change)
 
     def released(self, ino: int) -> None:
         self.journal.batcher.released(ino)
@@ -94,7 +94,7 @@ class Router:
         packer = self.journal.packer
         if packer is None or not self.covers(ino) or not self.held.may_spill or packer.is_paused:
             return 0
-        return min(SPILL_MAX, packer.pack_bytes)
+        return min(FILE_BYTES_MAX, packer.pack_bytes)
 
     # --- events of the session ---
 
@@ -105,6 +105,9 @@ class Router:
 
     def session_ended(self, error: FsError) -> None:
         self.journal.abandon(FsError(errno.EIO, error.detail))
+
+    def early_reply(self, frame: pb.ServerFrame) -> None:
+        self.journal.heard(frame)
 
     def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None:
         for notification in notifications:
@@ -124,23 +127,16 @@ class Router:
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
         ino = getattr(message, SUBJECTS[kind])
-        if kind == "open" and request.open.flags & (os.O_ACCMODE | os.O_TRUNC):
-            self._note_writer(ino)
         answer = self._read_locally(kind, message) if ino in self.state.inodes else None
+        if answer is not None and not self.journal.is_confirmed(self.journal.last):
+            opens = kind == "open" or request.lookup.hold
+            # A listing shows the attributes of any number of files.
+            shown = self.state.version if kind == "readdir" else self._last_change_of([ino, _ino_of(answer)])
+            answer = self._once_confirmed(shown, answer, partial(self.read, request), opens=opens)
         answer = answer or self.journal.after(self._required_version(ino, request), partial(self._ask, request, tick))
         if kind == "reserve_quota" and request.reserve_quota.renews:
             self.held.report_after(answer)
         return answer
-
-    def _note_writer(self, ino: int) -> None:
-        """Stop writing a file back if another process has made it in bulk work. Its commits will not show who has written."""
-        state = self.state
-        if (
-            state.for_process
-            and ino in state.inodes
-            and self._is_other_work(ancestors.parents_of(state.store, state.inode(ino)))
-        ):
-            state.older_files.add(ino)
 
     def _required_version(self, ino: int, request: pb.Request) -> int:
         """Return the version up to which the service must have the journal before it can answer a read of this inode.
@@ -235,31 +231,17 @@ class Router:
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return self._pass_through(request, kind)
-        message, fields = getattr(request, kind), footprint.FIELDS[kind]
-        for field in fields.parents:
-            # In a rotation, programs wait for other mounts. It ends by itself when they pause.
-            directory = getattr(message, field)
-            self.held.bulk.note_request(0 if directory == self.held.rotation.directory else directory)
+        message = getattr(request, kind)
         if kind == "unlink":
             self.journal.batcher.note_unlink(message.parent, message.name)
         answer = self._route(request)
-        if answer.done():
-            self._note_answer(kind, message, answer)
-        else:
-            answer.add_done_callback(partial(self._note_answer, kind, message))
+        if kind in REMOVALS:
+            answer.add_done_callback(partial(self._note_removal_answer, kind, message.parent))
         return answer
 
-    def _note_answer(self, kind: str, message: Any, answer: _Answer) -> None:
-        if answer.cancelled() or answer.exception() is not None or answer.result().existed:
-            return
-        ino = int.from_bytes(answer.result().attr[:8], "little")
-        if kind in _CREATING:
-            self.held.bulk.note_created(footprint.parents(kind, message)[0], ino, is_directory=kind == "mkdir")
-        elif kind in REMOVALS:
-            self.held.demand.note_removal(message.parent)
-            self.held.tree_removal.note_removal(message.parent, is_directory=kind == "rmdir")
-        else:
-            self.held.bulk.note_changed(ino)
+    def _note_removal_answer(self, kind: str, parent: int, answer: _Answer) -> None:
+        if not answer.cancelled() and answer.exception() is None:
+            self.held.tree_removal.note_removal(parent, is_directory=kind == "rmdir")
 
     def _route(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
         """Decide who answers a change. After a wait it starts over here, because leases may have been granted or recalled."""
@@ -286,7 +268,6 @@ class Router:
         named = [request.commit_slices.ino]
         if named[0] not in self.state.inodes or self.journal.overload():
             return None
-        self.held.bulk.note_changed(named[0])
         cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
         try:
             return None if cost_bytes is None else self._apply(request, "commit_slices", cost_bytes, named)
@@ -298,12 +279,7 @@ class Router:
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
-            held.acquire_if_worthwhile(
-                ino,
-                saves_lease=not missing.issuperset(directories),
-                is_removal=kind in REMOVALS,
-                loses_subdirectory=kind == "rmdir" and ino == directories[0],
-            )
+            held.acquire_if_worthwhile(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
 
     async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
@@ -331,12 +307,8 @@ class Router:
         # it must be written back first, on every mount (invariant L13).
         if kind == "rename" and (subdirectories or message.flags & RENAME_WHITEOUT):
             return None
-        if (state.in_trash or state.for_removals) and kind not in REMOVALS and any(map(state.allows_only_removals, named)):
+        if state.in_trash and kind not in REMOVALS and not state.in_trash.isdisjoint(named):
             return None
-        if (state.for_process or state.older_files) and kind not in REMOVALS:
-            directories = named[: len(footprint.FIELDS[kind].parents)]
-            if self._is_other_work(directories) if directories else named[0] in state.older_files:
-                return None
         # Only the service knows whether a partial directory is empty.
         if subdirectories and not state.partial.unloaded.keys().isdisjoint(subdirectories):
             return None
@@ -355,13 +327,6 @@ class Router:
         # The leader keeps only WINDOW_BYTES of quota free for this mount (invariant L3). Beyond that, it might have to refuse a
         # change that has already succeeded here.
         return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
-
-    def _is_other_work(self, directories: Iterable[int]) -> bool:
-        """Return whether the caller would use a lease that a process has earned, without doing bulk work there.
-
-        The directory may be that of a job, whose files and logs must not be written back.
-        """
-        return any(ino in self.state.for_process and not self.held.bulk.covers(ino) for ino in directories)
 
     def _is_limited(self, ino: int) -> bool:
         state = self.state
@@ -385,18 +350,77 @@ class Router:
             if number is None:
                 return asyncio.ensure_future(self._change_after(self._link.inode_ids.available(), request))
             getattr(request, kind).ino = number
+        again = partial(self._ask_again, request, kind, request.id, request.create.exclusive)
         try:
             answer = self._done(self._apply(request, kind, cost_bytes, named))
         except errors.FsError as refusal:
-            return self._refused(refusal.errno, refusal.detail)
+            return self._once_confirmed(self._last_change_of(named), self._refused(refusal.errno, refusal.detail), again)
         except errors.DETERMINISTIC:
             _log.exception("a change failed in the local state; the metadata service decides it", change=kind)
             # Unlike a refusal, this failure may have left partial writes, so the local state cannot be trusted any more.
             self.held.return_all()
             return None
+        if answer.result().existed:
+            answer = self._once_confirmed(self._last_change_of(named), answer, again, opens=True)
+        elif kind != "commit_slices":  # only the `close` of its file waits for a commit
+            applied, answer = answer, self._loop.create_future()
+            self.journal.early.await_outcome(
+                self.journal.last, partial(self._deliver, answer, applied, again, kind == "create")
+            )
         # The change is applied, but its answer is delayed while the journal is too long. This throttles the program.
         overload = self.journal.overload()
         return self.journal.after(overload, lambda: answer) if overload else answer
+
+    def _ask_again(self, request: pb.Request, kind: str, request_id: int, is_exclusive: bool) -> _Answer:
+        """Route a change once more, without what `_change_locally` has added to it."""
+        original = pb.Request(id=request_id)
+        (message := getattr(original, kind)).CopyFrom(getattr(request, kind))
+        if kind in footprint.CREATING:
+            message.ino = 0
+        if kind == "create":
+            message.exclusive = is_exclusive
+        elif kind in REMOVALS and request.at_ns:
+            message.in_trash = False
+        return self._route(original)
+
+    def _last_change_of(self, inodes: list[int]) -> int:
+        """Return an upper bound on the number of the last change of these inodes."""
+        state = self.state
+        return max([state.inode(ino).version if ino in state.inodes else 0 for ino in inodes])
+
+    def _once_confirmed(self, last: int, local: _Answer, again: Callable[[], _Answer], *, opens: bool = False) -> _Answer:
+        """Hold back a local answer that may show the changes up to `last`, until these are confirmed.
+
+        If the leases are lost meanwhile, the changes may have been withdrawn, so `again` gives the answer instead.
+        """
+        if self.journal.is_confirmed(last):
+            return local
+        answer: _Answer = self._loop.create_future()
+        store = self.state.store
+
+        def deliver() -> None:
+            outcome = None if self.state.store is store else Refusal(errno.EAGAIN, "the lease has ended")
+            self._deliver(answer, local, again, opens, outcome)
+
+        self.journal.early.when_confirmed(min(last, self.journal.last), deliver)
+        return answer
+
+    def _deliver(
+        self, answer: _Answer, local: _Answer, again: Callable[[], _Answer], opens: bool, outcome: FsError | None
+    ) -> None:
+        """Complete `answer` according to an early_replies.Outcome. `opens` means that the local answer has counted an open."""
+        ino = _ino_of(local)
+        if opens and ino and (outcome is not None or answer.done()):
+            self._link.sender.release(ino)
+        if answer.done():
+            return
+        if outcome is None:
+            _pass_result(answer, local)
+        elif isinstance(outcome, Refusal):
+            retry = again()
+            retry.add_done_callback(lambda _: self._deliver(answer, retry, again, opens, None))
+        else:
+            answer.set_exception(outcome)
 
     async def _change_after(self, barrier: Awaitable[None], request: pb.Request) -> pb.Response:
         await barrier
@@ -414,6 +438,7 @@ class Router:
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `expected_values` and `expected_inodes` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
+        request.first_change = request.last_change = state.version
         if old_values:
             request.expected_values = old_values
         if kind == "create" and result.inode is not None:
@@ -426,7 +451,7 @@ class Router:
         if result.existed:  # nothing has changed
             return response
 
-        pack = None if parts is None or packer is None else packer.add(request.commit_slices, parts, state.has_contents)
+        pack = None if parts is None or packer is None else packer.add(request.commit_slices, parts)
         # The takeover records must have the change before the journal can send it (invariant T2).
         if self.on_change is not None:
             self.on_change(request, response, pack is not None or begins_batch(request, kind) or self.journal.is_queueing)
@@ -436,9 +461,7 @@ class Router:
         self.journal.add(LocalChange(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
         if parent is not None:
             self.held.demand.note_leased_change(parent.ino)
-        if parent is not None and parent.ino in state.idle:
-            made = request.mkdir.ino if kind == "mkdir" else 0
-            self.held.note_local_change(parent.ino, is_removal=kind in REMOVALS, made=made)
+            state.idle.discard(parent.ino)
         if named[0] == self.held.rotation.directory:
             self.held.rotation.changes += 1
         # Trim only after the change is in the journal. Otherwise its directory could be returned without waiting for it.
@@ -475,7 +498,7 @@ class Router:
         # The local state will not see this change, so its copies of these inodes would become stale.
         self.held.hand_over(named)
         if kind == "mkdir":
-            request.mkdir.claims = self.held.bulk.covers(request.mkdir.parent)
+            request.mkdir.claims = True  # no other mount has seen the directory, so its lease costs nothing
         answer = self._send(request, kind)
         self.held.follow(answer, kind, named)
         # The answer to a mkdir can grant a lease. It must be loaded even if the caller is cancelled, or its recall would go
@@ -515,3 +538,17 @@ class Router:
         future: _Answer = self._loop.create_future()
         future.set_exception(Refusal(number, detail))
         return future
+
+
+def _ino_of(answer: _Answer) -> int:
+    """Return the inode in a completed answer, or 0 if it has none or is an error."""
+    return 0 if answer.cancelled() or answer.exception() is not None else int.from_bytes(answer.result().attr[:8], "little")
+
+
+def _pass_result(answer: _Answer, source: _Answer) -> None:
+    if source.cancelled():
+        answer.cancel()
+    elif (error := source.exception()) is not None:
+        answer.set_exception(error)
+    else:
+        answer.set_result(source.result())

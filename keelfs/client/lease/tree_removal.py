@@ -1,7 +1,7 @@
 """Chooses the directories that a mount leases ahead while it removes many directories (decision 0093).
 
 A local rmdir needs the lease on the directory that it removes, and each lease costs a round trip and a log entry. Requests that
-are sent together share both. But a dead mount's claims block other mounts, so only two kinds of directories are leased ahead.
+are sent together share both. But other mounts have to recall each lease, so only two kinds of directories are leased ahead.
 Both are below a *pruned* directory: a leased one that has lost a subdirectory in the current series of removals.
 
 - If a program removes something from one of its subdirectories, the directories below that one.
@@ -54,6 +54,11 @@ class TreeRemoval:
     @property
     def _has_ended(self) -> bool:
         return self._clock() > self._removed_s + demand.IN_A_ROW_S
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the current series has removed a directory, so that it is probably removing a tree."""
+        return self._directories > 0 and not self._has_ended
 
     def is_pruning(self, directory: int) -> bool:
         """Return whether a directory is pruned, or is below a pruned one with leases on all directories in between."""

@@ -34,7 +34,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
-from keelfs.base.process_ids import namespace_id
+from keelfs.base.process_ids import machine_number, namespace_id
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.node_note import ClusterAddresses, addresses_for_commands
 from keelfs.client.session.placement import LEADER, Placement
@@ -385,6 +385,7 @@ class Dialer:
         attach, placement = self._attach_message(), self.placement
         attach.process, attach.search = self.process, next(self._searches)
         attach.pid_namespace = namespace_id()
+        attach.machine = attach.machine or machine_number()
         placement.seed = attach.secret or attach.new_secret
         attach.any_node = placement.takes_any_node
         attach.any_proxy = placement.preference != LEADER and not placement.session

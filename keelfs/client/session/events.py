@@ -89,7 +89,7 @@ class SessionEvents:
         #: Asked before changes wait for this mount's turn in a lease rotation. Listeners return whether the kernel has cached
         #: names in this directory.
         self.caches_names: Event[[int], bool] = Event()
-        #: Asked to find the tree in which a process works. Listeners return a directory's parent, or 0 if they do not know it.
-        self.parent_of: Event[[int], int] = Event()
+        #: A frame that says how far the leader holds, or has logged, the changes under leases (lease/early_replies.py).
+        self.early_reply: Event[[pb.ServerFrame], None] = Event()
         #: Asked before a directory is prefetched: whether its lease rotates, so that the entries would soon be dropped.
         self.is_rotating: Event[[int], bool] = Event()

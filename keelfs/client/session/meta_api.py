@@ -77,7 +77,7 @@ class MetaApi(Protocol):
         """Like `settled`, but the future does not raise for lost changes. The next fsync still reports them."""
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """Return a future that completes once a crash would leave a new file whole or absent, or None if that is true already.
+        """Return a future that completes once the file's commits would survive this mount, or None if that is so already.
 
         A close awaits it after committing the file's data.
         """

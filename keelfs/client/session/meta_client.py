@@ -84,6 +84,7 @@ class LeaseRouter(Protocol):
     # listeners of the session
     def reset(self, reason: str) -> None: ...
     def session_ended(self, error: FsError) -> None: ...
+    def early_reply(self, frame: pb.ServerFrame) -> None: ...
     def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None: ...
 
 
@@ -157,6 +158,7 @@ class MetaClient:
             events.needs_lease.subscribe(self._has_leases)
             events.reset.subscribe(self.router.reset)
             events.session_ended.subscribe(self.router.session_ended)
+            events.early_reply.subscribe(self.router.early_reply)
             events.frame_delivered.subscribe(self.router.frame_delivered)
 
     @classmethod

@@ -175,6 +175,8 @@ class FrameReceiver:
                 self._loop.call_later(_LATE_S, self._end_if_lapsed)
             self._session.take(responses, now_s)
             self._sender.answered()
+        if frame.held or frame.declined or frame.logged:
+            self._events.early_reply.emit(frame)
         if frame.notice:
             self._acknowledger.take(frame)
         if expired is not None:

@@ -23,6 +23,8 @@ OLDEST: Final = codec.FORMAT_VERSION
 NEWEST: Final = 11
 #: The newest format that changes the rules or records of leaseholders. Mounts need not know later ones.
 LEASED: Final = 11
+#: From this format on, changes under leases have numbers, and get early replies. No lease is granted before it.
+NUMBERED: Final = 11
 #: The format of 0.4.0. Its records are valid in the next format, so such a state counts as having that one (`adopt`).
 WITHDRAWN: Final = 9
 _WITHDRAWN_VALUE: Final = codec.encode_counter(WITHDRAWN)

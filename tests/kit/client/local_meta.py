@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from unittest import mock
 
 from keelfs.base.errors import FsError
+from keelfs.base.process_ids import machine_number
 from keelfs.client.lease.router import Router
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.events import EXPIRED, SessionEvents
@@ -72,6 +73,10 @@ class _State(Applier):
     """An Applier that also stands in for the replicator."""
 
     confirm = None
+    membership = SimpleNamespace(voters=(), quorum=1)
+
+    def progress(self) -> dict:
+        return {}
 
     def shared_index(self) -> int:
         return self.index_applied
@@ -156,7 +161,7 @@ class LocalMeta:
 
     def _attach(self) -> None:
         attach = self.session.attach("vol", b"", "test")
-        attach.leases = self._leases
+        attach.leases, attach.machine = self._leases, machine_number()
         beginning = self.leader.stream_handler.begin(
             pb.ClientFrame(attach=attach).SerializeToString(), RemoteCaller("", insecure=True)
         )
@@ -251,6 +256,8 @@ class LocalMeta:
             self.events.notification.emit(notification)
             if notification.HasField("recall"):
                 self.router.held.notified(notification)
+        for frame in frames:
+            self.router.early_reply(frame)
         return [response for frame in frames for response in frame.responses]
 
     def _reap(self) -> None:

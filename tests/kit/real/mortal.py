@@ -26,7 +26,7 @@ HIDDEN: Final = "KEEL_TEST_HIDDEN"
 
 def main() -> None:
     import keelfs.cli.main
-    from jepsen import eager_leases, pods
+    from jepsen import pods
     from keelfs.client.files.file_io import FileIo
     from keelfs.client.files.namespace import Namespace
     from keelfs.client.session.sender import RequestSender
@@ -60,7 +60,6 @@ def main() -> None:
     wrap(RecordingDriver, "_receive", before=step)
     wrap(Namespace, "lookup", before=die_on_poison)
     pods.patch()
-    eager_leases.patch()
     if os.environ.get(HIDDEN):
         vars(callers)["_syscall_of"] = lambda pid: ""
         wrap(FileIo, "write", before=lambda io, ino, fh, offset, data, *_: die_on_poison(io, ino, data, None))

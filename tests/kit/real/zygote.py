@@ -31,7 +31,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import IO, Any, Final, NoReturn
 
-from jepsen import eager_leases
 from tests.kit.real import zygote_command
 from tests.kit.real.zygote_command import OWN_NAMESPACES, SOCKET, send
 
@@ -296,7 +295,6 @@ def become(request: dict[str, Any], *fds: int) -> None:
         os.close(fd)
     if "PYTHONUNBUFFERED" not in os.environ:  # the helper may be unbuffered, which would hide a missing flush
         sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
-    eager_leases.patch()
     for patch in filter(None, (*os.environ.get(INHERITED_PATCH, "").split(), request.get("patch"))):
         importlib.import_module(patch).patch()
     if SOCKET in os.environ:

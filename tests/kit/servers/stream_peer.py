@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import grpc
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.base.process_ids import machine_number
 from keelfs.config import own_certificates
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.replica.replication import replication_for
@@ -59,7 +60,7 @@ class Peer:
 
     async def attach(self, volume: str = "vol", **fields: Any) -> Peer:
         """Attach to a volume. Raises Disconnected if the server refuses."""
-        fields = {"protocol": PROTOCOL, "client": "test"} | fields
+        fields = {"protocol": PROTOCOL, "client": "test", "machine": machine_number()} | fields
         stream = await self._connected()
         self.attached = await asyncio.wait_for(stream.attach(meta_pb2.Attach(volume=volume, **fields)), DEADLINE_S)
         return self

@@ -14,9 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from jepsen import eager_leases
 from jepsen.defects import patch
-from keelfs.client.lease import bulk_work
 from keelfs.client.session import placement
 from tests.sim.coherence import faults
 from tests.sim.coherence.acls import Acls
@@ -63,10 +61,6 @@ def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
     make_process_deterministic(world)
     if seed % 3 == 2:  # the mounts keep standby connections
         patch(placement, CROWD=-1)
-    if seed % 4 == 3:  # mounts keep gaining and losing leases
-        patch(bulk_work, BULK_FILES=3)
-    else:  # most faults find a mount with leases
-        eager_leases.patch()
     if plan.defect:
         DEFECTS[plan.defect]()
     # LMDB's syncs cost nothing in /dev/shm. But a container has only 64 MiB there, which is less than a server's reserve.

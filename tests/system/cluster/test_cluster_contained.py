@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import eager_leases
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import LocalNode
 from keelfs.admin.node.problems import Level
@@ -82,10 +81,10 @@ def refusal_of(path: Path) -> int | None:
 
 def test_a_failed_apply_makes_only_its_own_volume_read_only(home: Path) -> None:
     with FailingCluster(home) as cluster:
-        cluster.env[eager_leases.FILES_VARIABLE] = eager_leases.PRODUCT  # without a lease, each call gets its own error
         cluster.start()
         cluster.add_volume("other")
-        main, other = cluster.mount("main"), cluster.mount("other", url=cluster.url_of("other"))
+        # Without a lease, each call gets its own error.
+        main, other = cluster.mount("main", "-o", "dirsync"), cluster.mount("other", url=cluster.url_of("other"))
         (main / "before").write_bytes(b"kept")
 
         assert refusal_of(main / "poison") == errno.EIO

@@ -10,12 +10,10 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import grpc
 import pytest
 
-from jepsen import eager_leases
 from keelfs.config import own_certificates
 from keelfs.core import footprint
 from keelfs.metaserver.changelog.block import inflate
@@ -111,25 +109,6 @@ def test_the_bursts_that_other_test_suites_use_are_sent_as_runs(leasing: Cluster
 
     with leasing.admin() as admin:
         wait_for(has_seen_all, "runs with each kind of step")
-
-
-@pytest.mark.parametrize("options", [(), ("--driver", "pyfuse3")], ids=["own", "pyfuse3"])
-def test_each_driver_lets_one_process_earn_leases_on_existing_directories(leasing: Cluster, options: tuple[str, ...]) -> None:
-    """A busy machine may make the process pause, so the copy is repeated."""
-    leasing.seeing_mounts.add("copies")
-    with mock.patch.dict(leasing.env, {eager_leases.FILES_VARIABLE: "8"}):
-        mount = leasing.mount("copies", *options)
-
-    def is_leased() -> bool:
-        bursts.make_tree(leasing.mountpoint / (name := os.urandom(8).hex()), 6)
-        for directory, file in itertools.product("012345", "abc"):
-            (mount / name / directory / file).write_bytes(b"new")
-        return str(mount) in (info(mount / name / "5", leasing)["leased_to"] or "")
-
-    try:
-        wait_for(is_leased, "a lease on the last directory")
-    finally:
-        leasing.unmount("copies")
 
 
 @pytest.mark.parametrize("option", ["sync", "dirsync"])

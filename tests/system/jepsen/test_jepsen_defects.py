@@ -56,7 +56,6 @@ LAWS = {
     "ignores-recalls": {OLD_STATE, REFUSED},
     "sends-backwards": {NO_PREFIX, REFUSED},
     "creates-ahead": {NO_PREFIX},
-    "leases-for-all-work": {WHOLE},
     "trusts-strangers": {"no wrong byte"},
     "trusts-members": {"no wrong byte"},
     "waits-for-members": {"delays are bounded"},

@@ -10,7 +10,6 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Final
 
-from jepsen import eager_leases
 from tests.kit.real.pod_traits import CHOICE, Trait
 from tests.kit.waiting import let_pass
 from tests.system.whole.plan import Kind, Round, Verb, has_bucket
@@ -38,7 +37,6 @@ class Run:
         self._world = World(
             home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), has_few_watches=seed % 5 >= 2, defect=defect
         )
-        self._world.cluster.env[eager_leases.FILES_VARIABLE] = "3" if seed % 3 == 2 else "0"  # with 3, leases come and go
         self._seed = seed
         self._watches_backups = watches_backups
         self._numbers = itertools.count(1)

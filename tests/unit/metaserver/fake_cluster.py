@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+from keelfs.base.process_ids import machine_number
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
@@ -203,7 +204,7 @@ class FakeReplicator:
 
     def progress(self):
         last = len(self.log.entries)
-        return {name: PeerProgress(True, last) for name in self.log.nodes if name != self.name}
+        return {name: PeerProgress(True, last, machine=machine_number()) for name in self.log.nodes if name != self.name}
 
     async def save_image(self):
         raise Refused(16, "no state images here")

@@ -7,9 +7,7 @@ import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
-from unittest import mock
 
-from jepsen import eager_leases
 from keelfs.base.errors import ClientError
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
@@ -71,8 +69,7 @@ def work_in_pod(step: Step) -> None:
     step.command("token", "create", world.url(area), "--ttl=90d", "--out", token, is_logged=False)
     (world.home / name).mkdir(parents=True, exist_ok=True)
     world.close_files(step.model.open_files)
-    with mock.patch.dict(world.cluster.env, {eager_leases.FILES_VARIABLE: eager_leases.PRODUCT}):
-        world.cluster.mount(name, "--token-file", token, url=world.url(area), traits=Trait.UNSEEN | Trait.OLD_INIT)
+    world.cluster.mount(name, "--token-file", token, url=world.url(area), traits=Trait.UNSEEN | Trait.OLD_INIT)
     in_pod = Step(world, step.rng.getrandbits(32), step.number, "pod", step.log, step.is_disturbed)
     in_pod.areas = [area]
     acts = (
