@@ -6,6 +6,9 @@ each session counts as a client.
 Delay and cost each have a leaky bucket, stored as the time at which it will be empty. They drain at a rate that lets a client
 hold up others for a twentieth of the time.
 
+A delay counts only once its mount is heard from while the change still waits. A mount that has died or is cut off stays silent,
+and has not been slow. Its lease bounds the wait.
+
 Each step of a run counts as a change. A run of cheap steps would otherwise look like one expensive change, and all mounts of
 the client would be limited to one change in flight.
 """
@@ -13,13 +16,14 @@ the client would be limited to one change in flight.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.protos.lease_times import LEASE_S
 
 _DRAIN: Final = 20.0  # seconds that it takes to drain one second from a bucket
-#: A client loses the right to cache when its bucket holds more than this many seconds of delay. A single crash or freeze of a
+#: A client loses the right to cache when its bucket holds more than this many seconds of delay. A single freeze of a
 #: mount does not reach this limit.
 DELAY_MAX_S: Final = LEASE_S + 1.0
 UNCACHED_S: Final = 60.0
@@ -34,6 +38,31 @@ ORDINARY_S: Final = 150e-6
 #: The initial limit on a client's changes in flight. As in TCP's slow start, each result raises the limit by one, as long as
 #: the client keeps hitting the limit.
 CHANGES_FIRST: Final = 8
+
+
+@dataclass(slots=True)
+class Delay:
+    """How long changes have been waiting for the mounts of one client. Time in which several of them are slow counts once."""
+
+    _silent_s: dict[Hashable, float] = field(default_factory=dict)  # by slow mount: the wait since it was last heard from
+    _unproven_s: float = 0.0
+    _proven_s: float = 0.0
+
+    def extend(self, mounts: Iterable[Hashable], seconds: float) -> None:
+        """Record that changes have waited `seconds` more for these mounts, and no longer wait for the others."""
+        self._silent_s = {mount: self._silent_s.get(mount, 0.0) + seconds for mount in mounts}
+        self._unproven_s = min(self._unproven_s + seconds, max(self._silent_s.values(), default=0.0))
+
+    def prove(self, mount: Hashable) -> None:
+        """Record that a mount lives, so that the wait for it counts."""
+        seconds = min(self._silent_s.pop(mount, 0.0), self._unproven_s)
+        self._unproven_s -= seconds
+        self._proven_s += seconds
+
+    def take_proven(self) -> float:
+        """Return the seconds that have come to count since the last call."""
+        seconds, self._proven_s = self._proven_s, 0.0
+        return seconds
 
 
 @dataclass(slots=True, eq=False)

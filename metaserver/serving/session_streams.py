@@ -149,6 +149,7 @@ class SessionStreams:
             if stream.detaching:
                 raise wire.FrameError("nothing may follow `detach`")
             self._sessions.record_contact(session)
+            self._tables.budgets.heard_from(stream)
             lane, began_s = stream.lane, session.last_contact_s
             frame = wire.decode_frame(raw)
             self._handle_urgent(session, stream, frame)

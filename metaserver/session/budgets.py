@@ -18,7 +18,7 @@ from keelfs.base.log import get_logger
 from keelfs.core.entry import Item, change_count
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, excess, largest, owner_of
-from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, ORDINARY_S, Throttle
+from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, ORDINARY_S, Delay, Throttle
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
@@ -56,6 +56,7 @@ class Budgets:
     # has no label.
     _parts: dict[tuple[StreamBudget, TokenOwner], StreamBudget] = field(default_factory=dict)
     _throttles: dict[Hashable, Throttle] = field(default_factory=dict)
+    _delays: dict[Throttle, tuple[Delay, list[Stream]]] = field(default_factory=dict)  # with the client's slow streams
     _connected: set[StreamBudget] = field(default_factory=set)  # the identities that have streams
     _places: set[StreamBudget] = field(default_factory=set)  # the directories and certificates that have streams
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
@@ -95,6 +96,7 @@ class Budgets:
 
     def join(self, budget: StreamBudget, stream: Stream) -> None:
         stream.lane.throttle.streams += 1
+        self.heard_from(stream)
         for level in budget.levels:
             level.streams.add(stream)
         if (place := budget.levels[:2][-1]) not in self._places:
@@ -131,32 +133,45 @@ class Budgets:
 
     # --- throttling ---
 
-    def charge_delay(self, streams: list[Stream], seconds: float) -> None:
-        """Charge these streams for the time that other mounts' changes have waited for them.
+    def heard_from(self, stream: Stream) -> None:
+        """Note that the stream's mount lives, because it has attached or sent a frame."""
+        if (delayed := self._delays.get(stream.lane.throttle)) is not None:
+            delayed[0].prove(_mount_of(stream))
 
-        When a client loses the right to cache, its slow streams are ended, so that they attach again without caches. If it
-        keeps causing delays, all its caching streams are ended.
-        """
-        by_client: dict[Throttle, list[Stream]] = {}
+    def charge_delay(self, streams: list[Stream], seconds: float) -> None:
+        """Record that other mounts' changes have waited `seconds` more for these streams, and charge the delays that count."""
+        by_client: dict[Throttle, list[Stream]] = {throttle: [] for throttle in self._delays}
         for stream in streams:
             if stream.session > 0:  # a proxy throttles its mounts itself
                 by_client.setdefault(stream.lane.throttle, []).append(stream)
         for throttle, slow_streams in by_client.items():
-            session, now_s = self.sessions.get(slow_streams[0].session), self.clock()
-            could_cache = throttle.uncached_until_s <= now_s
-            delay_s = throttle.record_delay(seconds, now_s)
-            if delay_s <= DELAY_MAX_S:
-                continue
-            if could_cache:
-                log_fields = {"identity": session.identity, "client": session.client} if session is not None else {}
-                _log.warning(
-                    "a client acknowledges too slowly, and may not cache for a while",
-                    session=slow_streams[0].session,
-                    **log_fields,
-                )
-            for stream in slow_streams if delay_s <= 2 * DELAY_MAX_S else slow_streams[0].budget.streams:
-                if stream.acknowledges and stream.lane.throttle is throttle:
-                    stream.end(UNCACHED)
+            # The frame that proves a delay is often the acknowledgement, after which its stream is no longer among the slow.
+            delay, were_slow = self._delays.pop(throttle, None) or (Delay(), [])
+            delay.extend(map(_mount_of, slow_streams), seconds)
+            if slow_streams:
+                self._delays[throttle] = delay, slow_streams
+            if proven_s := delay.take_proven():
+                self._charge(throttle, were_slow, proven_s)
+
+    def _charge(self, throttle: Throttle, slow_streams: list[Stream], seconds: float) -> None:
+        """Charge a client for a delay.
+
+        When it loses the right to cache, its slow streams are ended, so that they attach again without caches. If it keeps
+        causing delays, all its caching streams are ended.
+        """
+        session, now_s = self.sessions.get(slow_streams[0].session), self.clock()
+        could_cache = throttle.uncached_until_s <= now_s
+        delay_s = throttle.record_delay(seconds, now_s)
+        if delay_s <= DELAY_MAX_S:
+            return
+        if could_cache:
+            log_fields = {"identity": session.identity, "client": session.client} if session is not None else {}
+            _log.warning(
+                "a client acknowledges too slowly, and may not cache for a while", session=slow_streams[0].session, **log_fields
+            )
+        for stream in slow_streams if delay_s <= 2 * DELAY_MAX_S else slow_streams[0].budget.streams:
+            if stream.acknowledges and stream.lane.throttle is throttle:
+                stream.end(UNCACHED)
 
     def charge_costs(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """Charge the costly changes of an entry to their clients. `costs` has their CPU seconds, by position."""
@@ -229,6 +244,14 @@ class Budgets:
         self.locks.restrict(callers, False)
         for token_sessions, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
             self.locks.restrict(token_sessions, True)
+
+
+def _mount_of(stream: Stream) -> tuple[int, int]:
+    """Identify a mount among those of its client: by its process, or by its session if it names none.
+
+    A process outlives its streams and sessions. A successor that resumes or ends a dead mount's session is another process.
+    """
+    return (stream.process, 0) if stream.process else (0, stream.session)
 
 
 def _excess(callers: dict[int, RemoteCaller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:

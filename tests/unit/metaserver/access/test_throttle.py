@@ -74,6 +74,8 @@ async def test_a_reader_that_ignores_invalidations_is_forbidden_to_cache_in_any_
     await reader.lookup(b"f")
     stream = live_session(site, reader).stream
     await writer.send_requests(pb.Request(id=99, seq=99, create=pb.Create(parent=writer.root, name=b"f")))
+    await until(lambda: ack_table.check_deadlines() and site.server.leader_state.tables.budgets._delays, "the delay")
+    await reader.send(pb.ClientFrame(renew=1))
     await until(lambda: ack_table.check_deadlines() and stream.ending is UNCACHED, "the end of the stream")
     ack_table.leave(stream)
     site.server.leader_state.tables.interest.leave(stream)  # as when its lease has run out
