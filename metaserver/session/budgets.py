@@ -146,7 +146,7 @@ class Budgets:
                 by_client.setdefault(stream.lane.throttle, []).append(stream)
         for throttle, slow_streams in by_client.items():
             # The frame that proves a delay is often the acknowledgement, after which its stream is no longer among the slow.
-            delay, were_slow = self._delays.pop(throttle, None) or (Delay(), [])
+            delay, were_slow = self._delays.pop(throttle) if throttle in self._delays else (Delay(), [])
             delay.extend(map(_mount_of, slow_streams), seconds)
             if slow_streams:
                 self._delays[throttle] = delay, slow_streams
