@@ -2370,6 +2370,7 @@ class Evidence(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     DISPUTED_VOLUMES_FIELD_NUMBER: _builtins.int
     IN_POD_FIELD_NUMBER: _builtins.int
+    LOST_CHANGES_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2412,6 +2413,10 @@ class Evidence(_message.Message):
     def disputed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes whose stores have recorded changes that this cluster lacks. Only the leader sets this."""
 
+    @_builtins.property
+    def lost_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostChanges]:
+        """The latest sessions that have ended before they had written back. Only the leader sets this."""
+
     def __init__(
         self,
         *,
@@ -2430,14 +2435,65 @@ class Evidence(_message.Message):
         refusals: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         disputed_volumes: _abc.Iterable[_builtins.str] | None = ...,
         in_pod: _builtins.bool = ...,
+        lost_changes: _abc.Iterable[Global___LostChanges] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "lost_changes", b"lost_changes", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Evidence: _TypeAlias = Evidence  # noqa: Y015
+
+@_typing.final
+class LostChanges(_message.Message):
+    """The directories that may lack the last changes of a mount."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    TIME_NS_FIELD_NUMBER: _builtins.int
+    DIRECTORIES_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    session: _builtins.int
+    """The mount's session."""
+    client: _builtins.str
+    """The description of the mount."""
+    time_ns: _builtins.int
+    """When the session ended."""
+    has_more: _builtins.bool
+    """Whether further directories are recorded."""
+    @_builtins.property
+    def directories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The inodes of the first few directories."""
+
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Their paths, in the same order. A path is empty if it is unknown, or if the caller may not see names."""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        session: _builtins.int = ...,
+        client: _builtins.str = ...,
+        time_ns: _builtins.int = ...,
+        directories: _abc.Iterable[_builtins.int] | None = ...,
+        paths: _abc.Iterable[_builtins.bytes] | None = ...,
+        has_more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directories", b"directories", "has_more", b"has_more", "paths", b"paths", "session", b"session", "time_ns", b"time_ns", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostChanges: _TypeAlias = LostChanges  # noqa: Y015
 
 @_typing.final
 class LinkEvidence(_message.Message):

@@ -61,10 +61,13 @@ from keelfs.core.result import Granted as Granted
 from keelfs.core.result import Result as Result
 from keelfs.core.session_entry import CloseSession as CloseSession
 from keelfs.core.session_entry import ExpireReceipts as ExpireReceipts
+from keelfs.core.session_entry import Incomplete as Incomplete
+from keelfs.core.session_entry import NoteLostChanges as NoteLostChanges
 from keelfs.core.session_entry import NoteSession as NoteSession
 from keelfs.core.session_entry import OpenSession as OpenSession
 from keelfs.core.session_entry import SetClaims as SetClaims
 from keelfs.core.session_entry import Settle as Settle
+from keelfs.core.session_entry import TrimLostChanges as TrimLostChanges
 
 
 class SetAttrValid(enum.IntFlag):
@@ -806,6 +809,7 @@ class Item(NamedTuple):
     # Marks one step of a Run. Only the observers of applied items see such items, just before the Run itself.
     is_step: bool = False
     ticket: bytes = b""  # deduplicates the operation across sessions (receipts.py)
+    incomplete: Incomplete | None = None
 
 
 class Entry(NamedTuple):

@@ -89,6 +89,9 @@ CLAIM: Final = b"!"
 RECEIPT_GENERATION: Final = b"#"
 RECEIPT: Final = b"$"
 POSITION: Final = b"@"
+LOST_SESSION: Final = b"%"
+LOST_DIRECTORY: Final = b"&"
+LOST_REPORT: Final = b"="
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -217,6 +220,14 @@ TABLE: Final = (
         "fingerprint 16, result; count",
     ),
     KeyKind(POSITION, "position; end of an epoch", "volume u32 or 0; also epoch u64", "count u64, epoch u64; count u64"),
+    KeyKind(
+        LOST_SESSION,
+        "session that has lost changes",
+        "volume u32, session u64",
+        "version u8, the entry's version u64, its steady time and time of day i64, client",
+    ),
+    KeyKind(LOST_DIRECTORY, "directory that may lack changes", "volume u32, session u64, ino u64", "version u8"),
+    KeyKind(LOST_REPORT, "rename that has reported lost changes", "volume u32, ino u64", "the version of its refusal, u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -337,6 +348,13 @@ epoch_end: Final = partial(_VOLUME_U64, POSITION)
 receipt_generation: Final = partial(_VOLUME, RECEIPT_GENERATION)
 receipts: Final = partial(_VOLUME_U64, RECEIPT)  # the receipts of one generation
 all_receipts: Final = partial(_VOLUME, RECEIPT)
+lost_session: Final = partial(_VOLUME_U64, LOST_SESSION)
+lost_sessions: Final = partial(_VOLUME, LOST_SESSION)
+lost_directory: Final = partial(struct.Struct(">cIQQ").pack, LOST_DIRECTORY)
+lost_directories: Final = partial(_VOLUME_U64, LOST_DIRECTORY)  # the directories of one session
+all_lost_directories: Final = partial(_VOLUME, LOST_DIRECTORY)
+lost_report: Final = partial(_VOLUME_U64, LOST_REPORT)
+lost_reports: Final = partial(_VOLUME, LOST_REPORT)
 
 
 def dentry(parent: int, name: bytes) -> bytes:

@@ -1,7 +1,8 @@
 """The state machine: applies a log entry and returns one result per item.
 
 Rules
- - Items are applied in order. Each one checks everything before it writes, so a refused item leaves only its result.
+ - Items are applied in order. Each one checks everything before it writes, so a refused item leaves only its result. A rename
+   that is marked as `incomplete` also leaves its report (lost_changes.py).
  - Exactly once: the result of an item with seq > 0 is kept under (session, seq). If the item is sent again, it gets that result
    and is not applied again. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
  - Of all items with the same `ticket`, at most one takes effect, even if they come from several sessions (receipts.py).
@@ -30,7 +31,7 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
-from keelfs.core import codec, entry, keys, operations, quarantine, receipts, volumes
+from keelfs.core import codec, entry, keys, lost_changes, operations, quarantine, receipts, volumes
 from keelfs.core.cluster import formats, history, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import late_writes
@@ -311,6 +312,8 @@ def _apply_item(
         # The mount based this change on an earlier one that has not taken effect, so applying it could do something other than
         # what the mount's programs have seen.
         result = _CANCELLED
+    elif item.incomplete is not None:
+        result = receipts.fail_once(txn, ctx, item.ticket, partial(lost_changes.refuse, txn, ctx, item.incomplete))
     elif item.is_late:
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
     elif item.ticket:

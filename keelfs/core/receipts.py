@@ -65,6 +65,30 @@ def ticket(request_id: bytes, request: bytes) -> bytes:
 
 def apply_once(txn: WriteTxn, ctx: Context, ticket: bytes, apply: Callable[[], Result]) -> Result:
     """Apply a change unless its ticket has a receipt, and write one if the change succeeds."""
+    if isinstance(slot := _free_slot(txn, ctx, ticket), Result):
+        return slot
+    if not (result := apply()).errno:
+        # `first` and `count` are reused here to identify the attempt that succeeded.
+        slot.fill(Result(inode=result.inode, first=ctx.session, count=ctx.seq))
+    return result
+
+
+def fail_once(txn: WriteTxn, ctx: Context, ticket: bytes, refuse: Callable[[], Result]) -> Result:
+    """Refuse a change for a reason that will not hold again. If it has a ticket, make the refusal the outcome of all attempts.
+
+    That cannot wait for Settle. Another attempt could succeed before it, and nobody would hear of the refusal.
+    """
+    if not ticket:
+        return refuse()
+    if isinstance(slot := _free_slot(txn, ctx, ticket), Result):
+        return slot
+    refusal = refuse()
+    slot.fill(Result(count=refusal.errno, detail=refusal.detail))
+    return refusal
+
+
+def _free_slot(txn: WriteTxn, ctx: Context, ticket: bytes) -> _Slot | Result:
+    """Return the empty slot for an attempt's receipt, or the refusal of the attempt."""
     try:
         slot = _Slot(txn, ctx, ticket)
         if slot.find() is not None:
@@ -72,10 +96,7 @@ def apply_once(txn: WriteTxn, ctx: Context, ticket: bytes, apply: Callable[[], R
         slot.require_capacity()
     except FsError as refusal:
         return Result(refusal.errno, refusal.detail)
-    if not (result := apply()).errno:
-        # `first` and `count` are reused here to identify the attempt that succeeded.
-        slot.fill(Result(inode=result.inode, first=ctx.session, count=ctx.seq))
-    return result
+    return slot
 
 
 def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:

@@ -1,8 +1,8 @@
-"""The operations on sessions, claims and receipts. entry.py re-exports them."""
+"""The operations on sessions, claims, lost changes and receipts. entry.py re-exports them."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.core.declaration import Despite, DiskUse, Does, Leased, Op, Retry, Sent, Successor, operation
 from keelfs.core.model import Ino, Mode
@@ -46,6 +46,37 @@ class SetClaims(Op):
     session: int
     added: tuple[int, ...]
     removed: tuple[int, ...]
+
+
+@operation("note_lost_changes", "lost_changes.note", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=False, since=11, volume="stated", sent=None)  # fmt: skip
+class NoteLostChanges(Op):
+    """Record directories that may lack the changes of a session that is about to end. It is allowed whenever that end is."""
+
+    volume: int
+    session: int
+    client: str
+    directories: tuple[int, ...]
+
+
+@operation("trim_lost_changes", "lost_changes.trim", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=False, since=11, volume="stated", sent=None)  # fmt: skip
+class TrimLostChanges(Op):
+    """Delete some obsolete keys of a session's record or, for session 0, of the volume's reports."""
+
+    volume: int
+    session: int
+    written_back: bool
+
+
+class Incomplete(NamedTuple):
+    """The leader's mark on a rename that must fail, because the trees of `directories` may lack changes (lost_changes.py).
+
+    The message is in the log, because a receipt keeps it, and the core must write no message of its own into the state.
+    """
+
+    directories: tuple[int, ...]
+    detail: str
 
 
 @operation("settle", "receipts.settle", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,

@@ -178,6 +178,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.POSITION: _by_volume,
     keys.RECEIPT: _by_volume,
     keys.RECEIPT_GENERATION: _by_volume,
+    **dict.fromkeys((keys.LOST_DIRECTORY, keys.LOST_REPORT, keys.LOST_SESSION), _by_volume),
     keys.OWNER: _by_volume,
     keys.POLICY: _by_volume,
     keys.LIMITED: _by_volume,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
@@ -11,9 +12,11 @@ from typing import Final
 from keelfs import __version__
 from keelfs.base import pods
 from keelfs.base.paced import paced
+from keelfs.core import keys, lost_changes
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
 from keelfs.metaserver.data import store_watch
@@ -21,12 +24,15 @@ from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
+from keelfs.metaserver.lease import losses
 from keelfs.metaserver.mirror import switchover
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.metaserver.resources import ServerResources
 from keelfs.objects.marks import disputed_advice, disputed_text
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _STORES_MAX: Final = 100
+_LOSSES_MAX: Final = 20
 #: The hint rules that indicate a faulty component. The others are about load, and about how programs use the cluster.
 _RULES: Final = [
     rule
@@ -36,7 +42,7 @@ _RULES: Final = [
 
 
 async def collect(
-    resources: ServerResources, leader_state: ElectedState | None, volumes: Sequence[Volume]
+    resources: ServerResources, leader_state: ElectedState | None, volumes: Sequence[Volume], *, shows_names: bool = False
 ) -> admin_pb2.Evidence:
     evidence = resources.vitals.evidence()
     evidence.leader_silent_s = resources.replicator.alone_s()
@@ -60,7 +66,33 @@ async def collect(
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
     if isinstance(leader_state, LeaderState):
         _add_disputes(evidence, leader_state.marks)
+        with contextlib.suppress(CorruptState):
+            await _add_lost_changes(evidence, resources.store, volumes, shows_names=shows_names)
     return evidence
+
+
+async def _add_lost_changes(
+    evidence: admin_pb2.Evidence, txn: ReadTxn, volumes: Sequence[Volume], *, shows_names: bool
+) -> None:
+    if next(txn.scan(keys.LOST_SESSION), None) is None:
+        return
+    records: list[tuple[lost_changes.Record, Volume]] = []
+    async for volume in paced([volume for volume in volumes if volume.is_live]):
+        records += [(record, volume) async for record in paced(lost_changes.records(txn, volume.id))]
+    finder = DirectoryPaths(txn, entries_max=losses.PATH_ENTRIES_MAX)
+    for record, volume in heapq.nlargest(_LOSSES_MAX, records, key=lambda pair: pair[0].version):
+        first = list(islice(lost_changes.directories(txn, volume.id, record.session), losses.NAMED_MAX + 1))
+        named = first[: losses.NAMED_MAX]
+        paths = await finder.of(named) if shows_names else {}
+        evidence.lost_changes.add(
+            volume=volume.name,
+            session=record.session,
+            client=record.client,
+            time_ns=record.wall_ns,
+            directories=named,
+            paths=[paths.get(ino, b"") for ino in named],
+            has_more=len(first) > len(named),
+        )
 
 
 def _add_disputes(evidence: admin_pb2.Evidence, marks: MarkWatch) -> None:

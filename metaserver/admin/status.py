@@ -177,7 +177,7 @@ async def reply(
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
         mirrors=_mirrors(resources, leader_state),
     )
-    status.evidence.CopyFrom(await evidence.collect(resources, leader_state, volumes))
+    status.evidence.CopyFrom(await evidence.collect(resources, leader_state, volumes, shows_names=shows_names))
     await _add_volumes(status, store, volumes, brief=brief)
     if isinstance(leader_state, LeaderState):
         await backup_admin.add_status(status, resources, leader_state, volumes)

@@ -154,6 +154,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.tables.streams,
             self.tables,  # must precede `orphans`, so that an open inode is recorded before it could be reaped
             self.leasing.lessor,  # must also precede `orphans`
+            self.leasing.admission.renames,
             self.background.orphans,
             self.background.sweeper,
             self.background.deletes,
@@ -229,6 +230,9 @@ class LeaderState(ElectedState, WriteConditions):
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)
+
+    async def before_close(self, session: LiveSession) -> None:
+        await self.leasing.losses.before_close(session)
 
     def on_closed(self, session: LiveSession) -> None:
         super().on_closed(session)

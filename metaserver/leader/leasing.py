@@ -18,6 +18,7 @@ from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.claims import Blocked, Claims
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
+from keelfs.metaserver.lease.losses import Losses
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
@@ -38,6 +39,7 @@ class Leasing:
         self._writes = writes
         self._stores = stores
         self._sessions = tables.sessions
+        self.losses: Final = Losses(self._txn, leases, writes)
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
         )
@@ -56,9 +58,9 @@ class Leasing:
     def start(self, tasks: LeaderTasks) -> None:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
+        tasks.start("lost changes", self.losses.run)
 
     def drop_session(self, session: LiveSession) -> None:
-        self.admission.renames.drop_session(session)
         self.admission.drop_session(session.id)
         self._leases.drop_session(session.id)
 
@@ -114,7 +116,6 @@ class Leasing:
     def _check_leases(self) -> None:
         self._leases.revoke_overdue()
         self.recall_forbidden()
-        self.admission.renames.forget_old_losses()
 
     async def _maintain_claims(self) -> None:
         while True:

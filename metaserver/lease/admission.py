@@ -120,7 +120,7 @@ class Admission:
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.removals: Final = PendingRemovals()
-        self.renames: Final = DirectoryRenames(txn, table, clock)
+        self.renames: Final = DirectoryRenames(txn, table)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         # For each inode, the number of changes in progress that list it in `named`, `moving` and `charge.assigns`.
         self._named: Counter[int] = Counter()

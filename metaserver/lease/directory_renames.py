@@ -1,29 +1,28 @@
 """Keeps the rename of a directory from publishing a tree that lacks another mount's files (invariant L13).
 
 A job publishes a checkpoint of many files by renaming its directory, after all ranks have closed their files. So the rename
-waits until the leaseholders below the directory have written back. If one of them is lost instead, the rename fails once.
+waits until the leaseholders below the directory have written back. If changes there are lost instead (losses.py), the rename
+fails once.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
-from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
-from keelfs.core import footprint, keys, machine
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core import footprint, keys, lost_changes, machine
+from keelfs.core.entry import Incomplete, Item, NoteLostChanges, ReceiveVolume, Rename, Repair, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey
-from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
 
-#: For this long after a leaseholder's session has ended, its job may still publish. Later, a restarted job would be refused.
-LOSS_KEPT_S: Final = 60.0
 _INCOMPLETE: Final = (
     "the directory was not renamed, because a mount that was writing in it is lost, and files may be missing. "
     "Check them, and then rename it again"
@@ -46,20 +45,6 @@ class Writers(NamedTuple):
 
 
 NOBODY: Final = Writers([], [])
-
-
-@dataclass(slots=True)
-class _Loss:
-    """The directories in which a session may have had unsent changes when it ended."""
-
-    session: int
-    volume: int
-    directories: set[int]
-    client: str
-    until_s: float
-    blockers: set[int]  # the other sessions that had unsettled claims then, and still have them
-    reported: set[int] = field(default_factory=set)  # the directories whose rename has failed once
-    tickets: set[bytes] = field(default_factory=set)  # of those renames, if they have a request ID (core/receipts.py)
 
 
 class _Trees:
@@ -85,14 +70,14 @@ class _Trees:
 
 
 class DirectoryRenames:
-    """Decides on the renames of directories during one leadership. `clock` returns monotonic seconds."""
+    """Decides on the renames of directories during one leadership."""
 
-    def __init__(self, txn: ReadTxn, table: LeaseTable, clock: Callable[[], float]) -> None:
+    def __init__(self, txn: ReadTxn, table: LeaseTable) -> None:
         self._txn = txn
         self._table = table
-        self._clock = clock
-        self._losses: list[_Loss] = []
-        self._refused: dict[int, set[int]] = {}  # seqs by session, because a client may miss the refusal, and ask again
+        # By volume: all directories that have a recorded one in their tree, and perhaps some that no longer do. A record may
+        # have 80,000 directories and lasts for a day, so the renames of other trees must not search it.
+        self._suspects: dict[int, set[int]] = {}
 
     def writers(self, stream: Stream, request: meta_pb2.Request) -> Writers:
         """Find the sessions for which a rename must wait."""
@@ -106,44 +91,64 @@ class DirectoryRenames:
             [session for session in sorted(claimants) if any(trees.among(table.claims.of_session(session)))],
         )
 
-    def refusal(self, stream: Stream, request: meta_pb2.Request) -> FsError | None:
-        """Return the error for a rename whose wait is over, or None if it may be logged."""
-        # A session that has woken sends its journal before its rename.
-        if losses := [loss for loss in self._remaining() if loss.volume == stream.volume and loss.session != stream.session]:
-            trees = _Trees(self._txn, stream.session, request)
-            for loss in losses:
-                # All attempts with one request ID must fail. The refusal gets its receipt only later, if at all, so another
-                # attempt could otherwise succeed, and nobody would hear of the loss.
-                is_unreported = not loss.reported.issuperset(trees.tops) or request.ticket in loss.tickets
-                if is_unreported and any(trees.among(loss.directories)):
-                    _log.warning(_INCOMPLETE, directory=trees.tops[0], lost_mount=loss.client)
-                    loss.reported.update(trees.tops)
-                    if request.ticket:
-                        loss.tickets.add(request.ticket)
-                    self._refused.setdefault(stream.session, set()).add(request.seq)
-        return FsError(errno.EIO, _INCOMPLETE) if request.seq in self._refused.get(stream.session, ()) else None
+    def mark(self, stream: Stream, request: meta_pb2.Request, steady_ns: int) -> Incomplete | None:
+        """Return the mark that makes a rename fail, or None if it may take effect. Call this when its wait is over."""
+        txn, volume = self._txn, stream.volume
+        if next(txn.scan(keys.lost_sessions(volume)), None) is None:
+            self._suspects.pop(volume, None)
+            return None
+        tops = _Trees(txn, stream.session, request).tops
+        with contextlib.suppress(CorruptState):  # fsck reports damage
+            for top in tops:
+                if top in self._suspects_in(volume) and (record := self._unreported(stream, top, steady_ns)) is not None:
+                    _log.warning(_INCOMPLETE, directory=top, lost_mount=record.client)
+                    return Incomplete(tuple(tops), _INCOMPLETE)
+        return None
 
-    def drop_session(self, session: LiveSession) -> None:
-        """Record the end of a session. Call this while the table still has its leases and claims."""
-        self._refused.pop(session.id, None)
-        table = self._table
-        # A lease in the trash allows only removals, and the rename that restores its directory needs none of them.
-        leased = [ino for ino in table.directories_of(session.id) if (lease := table.get(ino)) and not lease.in_trash]
-        if directories := {*leased, *table.claims.of_session(session.id)}:
-            until_s = self._clock() + LOSS_KEPT_S
-            blockers = set(table.claims.sessions_in(session.volume)) - {session.id}
-            self._losses.append(_Loss(session.id, session.volume, directories, session.client, until_s, blockers))
+    def _unreported(self, stream: Stream, top: int, steady_ns: int) -> lost_changes.Record | None:
+        """Find a record with a directory in the tree at `top`, for which no rename of `top` has failed yet."""
+        txn, volume, region = self._txn, stream.volume, Region(self._txn, (top,))
+        reported = lost_changes.reported_version(txn, volume, top)
+        for record in lost_changes.records(txn, volume):
+            # A session that has woken sends its journal before its rename.
+            has_written_back = record.session == stream.session or self._table.is_up_to_date(record.session)
+            if record.version > reported and not has_written_back and not record.has_expired(steady_ns):
+                inside = filter(region.contains, lost_changes.directories(txn, volume, record.session))
+                if not all(lost_changes.is_gone(txn, volume, ino) for ino in inside):
+                    return record
+        return None
 
-    def forget_old_losses(self) -> None:
-        now_s = self._clock()
-        for loss in self._losses:
-            # The publisher may be waiting for another lost mount. Later ones do not count, or losses would never be forgotten
-            # while nodes keep dying.
-            if loss.blockers:
-                loss.blockers.intersection_update(self._table.claims.sessions_in(loss.volume))
-                loss.until_s = now_s + LOSS_KEPT_S
-        self._losses = [loss for loss in self._remaining() if now_s < loss.until_s]
+    def _suspects_in(self, volume: int) -> set[int]:
+        if volume not in self._suspects:
+            recorded = [keys.number_at(key, 13) for key, _ in self._txn.scan(keys.all_lost_directories(volume))]
+            self._suspects[volume] = set()
+            self._suspect(volume, recorded)
+        return self._suspects[volume]
 
-    def _remaining(self) -> list[_Loss]:
-        """Return the losses without those whose sessions have woken and written back."""
-        return [loss for loss in self._losses if not self._table.is_up_to_date(loss.session)]
+    def _suspect(self, volume: int, directories: Iterable[int]) -> None:
+        """Add directories and their ancestors to the volume's suspects, if those are known."""
+        if (suspects := self._suspects.get(volume)) is None:
+            return
+        for directory in directories:
+            with contextlib.suppress(CorruptState):  # the directory is gone
+                for ino, _ in quotas.above(self._txn, directory):
+                    if ino in suspects:
+                        break
+                    suspects.add(ino)
+
+    @property
+    def handlers(self) -> Handlers:
+        """Keep the suspects complete."""
+        return {NoteLostChanges: self._on_noted, Rename: self._on_moved, ReceiveVolume: self._reset, Repair: self._reset}
+
+    def _on_noted(self, item: Item, _: Result) -> None:
+        assert isinstance(item.op, NoteLostChanges)
+        self._suspect(item.op.volume, item.op.directories)
+
+    def _on_moved(self, _: Item, result: Result) -> None:
+        for inode in (result.inode, result.other) if self._suspects else ():
+            if inode is not None and inode.ino in self._suspects.get(inode.volume, ()):
+                self._suspect(inode.volume, (inode.parent,))
+
+    def _reset(self, _item: Item, _result: Result) -> None:
+        self._suspects.clear()

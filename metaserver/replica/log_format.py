@@ -242,9 +242,12 @@ def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
         op, m = wire.decode_change(item.client)
-        return ops.Item(
+        decoded = ops.Item(
             item.session, item.seq, item.acked_seq, op, m.at_ns, item.identity, m.after, m.late, m.seen, ticket=m.ticket
         )
+        if item.HasField("incomplete"):
+            return decoded._replace(incomplete=ops.Incomplete(tuple(item.incomplete.directories), item.incomplete.detail))
+        return decoded
     if kind not in READERS:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")
     return ops.Item(item.session, item.seq, item.acked_seq, READERS[kind](getattr(item, kind)), 0, item.identity)
@@ -281,7 +284,9 @@ def encode_payload(
     for fields in items:
         item, request = fields[0], fields[1]
         if request is not None:
-            add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, client=request)
+            added = add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, client=request)
+            if item.incomplete is not None:
+                added.incomplete.directories[:], added.incomplete.detail = item.incomplete
         else:
             encode_service_op(
                 add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, identity=item.identity), item.op

@@ -99,7 +99,7 @@ def _with_steps(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[
     all_results: list[Result] = []
     for item, result in zip(items, results, strict=True):
         if type(item.op) is Run and result.parts:
-            session, seq, acked_seq, _, at_ns, identity, after, is_late, seen, _, _ = item
+            session, seq, acked_seq, _, at_ns, identity, after, is_late, seen, *_ = item
             all_items += [
                 Item(session, seq, acked_seq, step, at_ns, identity, after, is_late, seen, True) for step in item.op.steps
             ]

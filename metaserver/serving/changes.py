@@ -206,6 +206,8 @@ class LoggedChanges:
             if not self.writes.is_duplicate(session.id, seq):
                 _answer_without_logging(stream, request, error)
                 return
+        if kind == "rename" and not item.at_ns:
+            item = item._replace(incomplete=self.admission.renames.mark(stream, request, self.writes.now_ns))
         self._submit(session, stream, request, kind, raw, item)
 
     def _may_be_ahead(self, session: LiveSession, seq: int) -> bool:
@@ -269,8 +271,6 @@ class LoggedChanges:
         op, refusal = item.op, None
         if (claim_refusal := self.admission.refusal_by_claim(stream, request, kind)) is not None:
             return claim_refusal
-        if kind == "rename" and not item.at_ns and (incomplete := self.admission.renames.refusal(stream, request)) is not None:
-            return incomplete
         # The mount accepted this change under a lease, or before its session expired. Without this check, a late change could
         # overwrite what another mount has done since (invariant L4).
         if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:

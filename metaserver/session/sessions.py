@@ -192,6 +192,9 @@ class SessionOwner:
     def on_woken(self, number: int) -> None:
         """Called when a dormant session is open again."""
 
+    async def before_close(self, session: LiveSession) -> None:
+        """Log what must precede the end of the session. Raises ReplicationError."""
+
     def on_closed(self, session: LiveSession) -> None:
         """Called when the session has left the table."""
 
@@ -459,6 +462,7 @@ class Sessions:
         # Set this before waiting for the log, or a client could resume a session whose close is already queued.
         session.closing = True
         try:
+            await self._owner.before_close(session)
             # Only a session whose client may come back with unsent changes becomes dormant.
             stays_dormant = expired and session.used and not session.fenced and not session.is_transient
             result = await self._writes.call(ops.CloseSession(session.id, expired, stays_dormant))

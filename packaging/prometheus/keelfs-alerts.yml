@@ -315,7 +315,7 @@ groups:
           max by (cluster, group, kind) (
             cluster:keelfs_health_finding:max{kind=~"no-answer|unconfirmed|node-unseen|node-moved|node-wrong-data|node-without-vote"}
             or cluster:keelfs_health_finding:max{kind=~"clock-wrong|changelog-cut|mount-blocks|switchover-unfinished"}
-            or cluster:keelfs_health_finding:max{kind=~"store-unseen|store-disputed|policy-failing|two-owners"}
+            or cluster:keelfs_health_finding:max{kind=~"store-unseen|store-disputed|policy-failing|two-owners|changes-lost"}
           )
           unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
         for: 10m

@@ -101,10 +101,10 @@ class Session:
         self.id = log.serve(ops.OpenSession(volume, self.root, b"secret", "laptop", identity, **options)).first
         self.seq = 0
 
-    def send(self, refusal: int = 0, **fields: Any) -> ops.Result:
+    def send(self, refusal: int = 0, incomplete: ops.Incomplete | None = None, **fields: Any) -> ops.Result:
         self.seq += 1
         request = meta_pb2.Request(seq=self.seq, **fields).SerializeToString()
-        item = ops.Item(self.id, self.seq, max(self.seq - 3, 0), wire.decode_change(request)[0])
+        item = ops.Item(self.id, self.seq, max(self.seq - 3, 0), wire.decode_change(request)[0], incomplete=incomplete)
         return self._log.append(item, request, self.volume, refusal)
 
     def mkdir(self, name: bytes, parent: int = 0) -> int:

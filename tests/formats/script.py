@@ -35,7 +35,20 @@ def record_stable(log: Recorder) -> None:
     _mirror_and_promote(log)
     _administer(log)
     mount = Session(log, reads.volume_by_name(log.state, "main").id)
-    for steps in (_quotas, _names, _attributes, _data, _journal, _locks, _receipts, _clones, _snapshots, _removals, _load):
+    for steps in (
+        _quotas,
+        _names,
+        _attributes,
+        _data,
+        _journal,
+        _locks,
+        _receipts,
+        _lost,
+        _clones,
+        _snapshots,
+        _removals,
+        _load,
+    ):
         steps(log, mount)
     _refusals(Session(log, mount.volume))
     _plant_rare_records(log, mount)
@@ -190,6 +203,15 @@ def _receipts(log: Recorder, mount: Session) -> None:
     for _ in range(2):
         log.now_ns += receipts.GENERATION_NS
         log.serve(ops.ExpireReceipts(mount.volume, 100))
+
+
+def _lost(log: Recorder, mount: Session) -> None:
+    tops = tuple(mount.mkdir(name) for name in (b"incomplete", b"complete"))
+    for session, top in zip((1001, 1002), tops, strict=True):
+        log.serve(ops.NoteLostChanges(mount.volume, session, "laptop", (top,)))
+    rename = {"parent": mount.root, "name": b"incomplete", "parent2": mount.root, "name2": b"published"}
+    mount.send(errno.EIO, ops.Incomplete(tops[:1], "a reason"), rename=rename)
+    log.serve(ops.TrimLostChanges(mount.volume, 1002, True))
 
 
 def _clones(log: Recorder, mount: Session) -> None:

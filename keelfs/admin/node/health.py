@@ -21,7 +21,7 @@ from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.problems import NODE_NOTES, Level, Problem, ProblemKind
 from keelfs.base import pods
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.wording import age_text, duration_text
+from keelfs.base.wording import age_text, duration_text, time_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
@@ -144,6 +144,7 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
         yield Problem(ProblemKind.TWO_OWNERS, "", text, advice)
     yield from mirror_health.at_mirror(leader.evidence.mirror, view.in_pods)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
+    yield from map(_lost_changes_finding, leader.evidence.lost_changes)
     # Skip unknown causes, which come from a later release.
     yield from [_mount_finding(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]
 
@@ -420,6 +421,19 @@ def _store_findings(stores: Iterable[admin_pb2.StoreEvidence]) -> Iterator[Probl
         others = " and of others" if len(inaccessible) > 1 else ""
         text = f"the leader cannot check the store of volume {store.volume}{others}: {store.error}"
         yield Problem(ProblemKind.STORE_UNCHECKED, store.volume, text, "run `keelfs doctor` on a mount's machine", Level.OK)
+
+
+def _lost_changes_finding(lost: admin_pb2.LostChanges) -> Problem:
+    places = [
+        repr(path.decode(errors="replace")) if path else f"the directory with inode {ino}"
+        for ino, path in zip(lost.directories, lost.paths, strict=False)
+    ]
+    text = (
+        f"the session of the mount {lost.client!r} ended at {time_text(lost.time_ns)} before it had written back, so volume "
+        f"{lost.volume} may lack its last changes in {', '.join(places)}{' and other directories' * lost.has_more}"
+    )
+    advice = "check the files there, and repeat the work that wrote them. This warning ends after a day"
+    return Problem(ProblemKind.CHANGES_LOST, f"session {lost.session}", text, advice, Level.OK)
 
 
 def _mount_finding(hint: activity_pb2.Hint) -> Problem:

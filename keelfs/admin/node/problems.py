@@ -66,6 +66,7 @@ class ProblemKind(enum.StrEnum):
     SITE_AT_RISK = "site-at-risk"
     TWO_OWNERS = "two-owners"
     SWITCHOVER_UNFINISHED = "switchover-unfinished"
+    CHANGES_LOST = "changes-lost"
     MOUNT_BLOCKS = "mount-blocks"
     MOUNT_SILENT = "mount-silent"
     MOUNT_LACKS_KEY = "mount-lacks-key"

@@ -76,7 +76,14 @@ def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
         "soft_exceeded": [quota.describe(account) for account in reply.soft_exceeded],
         "backup": fields_of(reply.backup) if reply.HasField("backup") else None,
         "stalls": [fields_of(record.stall) | {"age_s": record.age_s} for record in reply.stalls],
+        "lost_changes": [_describe_lost_changes(lost) for lost in reply.evidence.lost_changes],
     }
+
+
+def _describe_lost_changes(lost: admin_pb2.LostChanges) -> dict[str, Any]:
+    named = zip(lost.directories, lost.paths, strict=False)
+    directories = [{"inode": ino, "path": path.decode("utf-8", "backslashreplace")} for ino, path in named]
+    return fields_of(lost, "directories", "paths") | {"directories": directories}
 
 
 def _leases_text(reply: admin_pb2.StatusReply) -> str:

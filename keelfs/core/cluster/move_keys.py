@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final
 
-from keelfs.core import codec, keys, receipts, volumes
+from keelfs.core import codec, keys, lost_changes, receipts, volumes
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
@@ -132,6 +132,11 @@ def _receipt_generation(_: Volume, value: bytes, shift_ns: int) -> bytes:
     return receipts.encode_generation(generation._replace(began_ns=_shift_time(generation.began_ns, shift_ns)))
 
 
+def _lost_session(_: Volume, value: bytes, shift_ns: int) -> bytes:
+    record = lost_changes.decode(0, value)
+    return lost_changes.encode(record._replace(steady_ns=_shift_time(record.steady_ns, shift_ns)))
+
+
 #: Functions that shift the values which contain a steady time. Each Raft group has its own steady time, which stands still
 #: while the group is down.
 _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
@@ -142,5 +147,6 @@ _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.SNAPSHOT: _snapshot,
     keys.SESSION: _session,
     keys.RECEIPT_GENERATION: _receipt_generation,
+    keys.LOST_SESSION: _lost_session,
     keys.CLOCK_STEPS: lambda _, value, shift_ns: clock.shifted(value, shift_ns),
 }

@@ -17,6 +17,7 @@ from keelfs.core.invariants import (
     clones,
     contents,
     junctions,
+    lost_changes,
     namespace,
     numbers,
     policies,
@@ -85,6 +86,7 @@ RULES: Final[dict[int, str]] = {
     61: "A policy is valid and belongs to a directory, and exactly these directories are listed.",
     62: "Only existing inodes have a day in the use map of their volume.",
     63: "Receipts belong to an existing volume, and to a generation that has begun.",
+    64: "The keys of lost changes belong to an existing volume, and each recorded directory to a record.",
 }
 
 
@@ -111,6 +113,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     junctions.check,
     policies.check,
     receipts.check,
+    lost_changes.check,
 )
 
 

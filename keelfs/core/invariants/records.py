@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys, quarantine, receipts
+from keelfs.core import codec, keys, lost_changes, quarantine, receipts
 from keelfs.core.access import grant, grant_table, revoked_tokens
 from keelfs.core.cluster import backups, formats, mirror, moves, positions, succession
 from keelfs.core.cluster import catalog as groups
@@ -184,6 +184,9 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.POSITION: RecordKind(_U32, _U32 + _U64, decode_position),
     keys.RECEIPT_GENERATION: _exactly(_U32, _value(receipts.decode_generation)),
     keys.RECEIPT: _exactly(_U32 + _U64 + 1 + receipts.HASH_BYTES, receipts.decode),
+    keys.LOST_SESSION: _exactly(_U32 + _U64, lambda key, value: lost_changes.decode(keys.number_at(key, 5), value)),
+    keys.LOST_DIRECTORY: _exactly(_U32 + 2 * _U64, _mark),
+    keys.LOST_REPORT: _exactly(_U32 + _U64, _value(codec.decode_counter)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
     keys.JUNCTION: RecordKind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),

@@ -14,7 +14,7 @@ import errno
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys, receipts
+from keelfs.core import codec, keys, lost_changes, receipts
 from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import exists as has_groups
 from keelfs.core.context import Context, load_known, load_volume
@@ -42,7 +42,7 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     # `_empty` writes this key, so its presence means that an earlier step has closed all sessions.
     if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):
         return Result(count=1)
-    if op.limit < 1 or receipts.destroy(txn, volume.id, op.limit):
+    if op.limit < 1 or receipts.destroy(txn, volume.id, op.limit) or lost_changes.destroy(txn, volume.id, op.limit):
         return Result(count=1)
     if (result := _remove_snapshots(txn, ctx, op)).count:
         return result

@@ -23,6 +23,7 @@ from keelfs.core.repair import (
     junctions,
     links,
     lost,
+    lost_changes,
     policies,
     receipts,
     snapshots,
@@ -68,6 +69,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({48}), trash.recount),
     (frozenset({62}), uses.drop_missing),
     (frozenset({63}), receipts.drop_strays),
+    (frozenset({64}), lost_changes.drop_strays),
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )

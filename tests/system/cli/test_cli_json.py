@@ -94,6 +94,7 @@ STATUS = {
     "set_aside": list,
     "clock_jump_s": int,
     "stalls": list,
+    "lost_changes": list,
 }
 SESSION = {
     "session": int,

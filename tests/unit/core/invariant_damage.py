@@ -265,4 +265,5 @@ DAMAGE = {
         put(keys.receipt_generation(9), receipts.encode_generation(receipts.Generation(1, 0))),
         put(keys.receipts(1, 1) + b"c" + bytes(16), codec.encode_count(1)),
     ],
+    64: [put(keys.lost_directory(1, 7, 3), codec.MARK), put(keys.lost_report(9, 3), codec.encode_counter(1))],
 }

@@ -33,6 +33,7 @@ SNAPSHOT_PREFIXES = b"awnjiyvx"
 CLUSTER_OPS = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore, e.MirrorSource),
     *(e.SetClaims, e.NoteSession, e.Settle, e.ExpireReceipts),  # snapshots keep none of their keys
+    *(e.NoteLostChanges, e.TrimLostChanges),  # nor of these
     *(e.Fence, e.AddGrant, e.RevokeGrant, e.RevokeToken, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
     *(e.SetBackups, e.NoteRehearsal, e.NoteLag, e.ReleaseDeletions),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)

@@ -157,6 +157,8 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.ExpireReceipts, U32, U32),
     st.builds(ops.SetClaims, U64, st.tuples(U64), st.tuples(U64, U64)),
     st.builds(ops.NoteSession, U64, U32, U32),
+    st.builds(ops.NoteLostChanges, U32, U64, st.text(max_size=8), st.tuples(U64, U64)),
+    st.builds(ops.TrimLostChanges, U32, U64, st.booleans()),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
     st.just(ops.RaiseFormat(formats.NEWEST)),

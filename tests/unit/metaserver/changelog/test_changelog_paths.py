@@ -27,6 +27,8 @@ HOUSEKEEPING = {
     "reap",
     "set_claims",
     "note_session",
+    "note_lost_changes",
+    "trim_lost_changes",
     "settle",
     "expire_receipts",
     "recharge",
