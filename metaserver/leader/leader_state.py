@@ -155,6 +155,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.tables.streams,
             self.tables,  # must precede `orphans`, so that an open inode is recorded before it could be reaped
             self.leasing.lessor,  # must also precede `orphans`
+            self.leasing.admission.renames,
             self.background.orphans,
             self.background.sweeper,
             self.background.deletes,

@@ -20,6 +20,7 @@ from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.claims import Blocked, Claims
 from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
+from keelfs.metaserver.lease.losses import Losses
 from keelfs.metaserver.lease.machines import Machines
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.writes import Writes
@@ -43,6 +44,7 @@ class Leasing:
         self._stores = stores
         self._sessions = tables.sessions
         self._machines = Machines(resources.config.machine, resources.replicator, tables.sessions)
+        self.losses: Final = Losses(self._txn, leases, writes)
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
         )
@@ -62,15 +64,16 @@ class Leasing:
     def start(self, tasks: LeaderTasks) -> None:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
+        tasks.start("lost changes", self.losses.run)
 
     async def before_close(self, session: LiveSession) -> None:
-        """Log the changes that the leader holds for a session. Unless one is refused, the session then ends without a loss."""
+        """Log the changes that the leader holds for a session. Then record a loss, if its claims show one."""
         if (logged := self.held.logged(session.id)) is not None:
             await asyncio.wait([logged])
         self._leases.settle_revoked(session.id)
+        await self.losses.before_close(session)
 
     def drop_session(self, session: LiveSession) -> None:
-        self.admission.renames.drop_session(session)
         self.admission.drop_session(session.id)
         self._leases.drop_session(session.id)
 
@@ -131,7 +134,6 @@ class Leasing:
         self.held.log_overdue()
         self._leases.revoke_overdue(lambda session: self.held.logged(session) is None)
         self.recall_forbidden()
-        self.admission.renames.forget_old_losses()
 
     async def _maintain_claims(self) -> None:
         while True:

@@ -195,7 +195,7 @@ class SessionOwner:
         """Called when a dormant session is open again."""
 
     async def before_close(self, session: LiveSession) -> None:
-        """Called before the close of a session is logged, while its changes can still take effect."""
+        """Log what must precede the end of the session. Raises ReplicationError."""
 
     def on_closed(self, session: LiveSession) -> None:
         """Called when the session has left the table."""

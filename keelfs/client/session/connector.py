@@ -19,6 +19,7 @@ import contextlib
 import errno
 import math
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -117,7 +118,7 @@ class Connector:
         if not self._sender.is_detaching:
             self._receiver.stop(StreamEnded(StreamEnd.LOST, reason, hint=self._dialer.current))
 
-    async def close(self) -> None:
+    async def close(self, has_written_back: Callable[[], bool] = lambda: False) -> None:
         """Wait for answers, then detach, each for at most `close_s`. Requests still unanswered then fail with EIO.
 
         A detach that was not confirmed is repeated, if this is a mount or if others may be waiting for the session.
@@ -130,17 +131,20 @@ class Connector:
             await asyncio.sleep(0)  # right after `start`, the task has not taken the stream yet
             if self._session.unanswered:
                 await asyncio.wait([sender.all_answered(), task], timeout=close_s, return_when=asyncio.FIRST_COMPLETED)
+            # Without this, a new leader would take the session's claims for a sign of lost changes (invariant L13).
+            farewell = pb.ClientFrame(returned_all=has_written_back()).SerializeToString()
             if self._receiver.connected:
+                sender.final_frame += farewell
                 sender.detach()
                 await asyncio.wait([task], timeout=close_s)
             task.cancel()
             await asyncio.wait([task])
-            await self._repeat_detach()
+            await self._repeat_detach(farewell)
         self._end_session(closed)
         sender.close()
         self._receiver.close()
 
-    async def _repeat_detach(self) -> None:
+    async def _repeat_detach(self, farewell: bytes) -> None:
         """End the session on a new stream if it may still be open, and report a failure."""
         session, timeouts, files = self._session, self._timeouts, self._files
         if self._is_detached or not session.id or session.is_dormant:
@@ -151,7 +155,9 @@ class Connector:
         limit_s = timeouts.close_s if files is not None and files.has_reported else timeouts.detach_s
         limit_s = min(limit_s, self._attachment.ttl_s)
         _log.info("repeating the detach, which was not confirmed", url=str(self._url), session=session.id)
-        reason = await detach(self._dialer, limit_s, timeouts.close_s, waits_for_start=session.may_block_others)
+        reason = await detach(
+            self._dialer, limit_s, timeouts.close_s, waits_for_start=session.may_block_others, farewell=farewell
+        )
         if not reason:
             return
         volume = replace(self._url, subdir=b"")

@@ -11,7 +11,6 @@ import copy
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff
@@ -26,8 +25,6 @@ from keelfs.client.volume_url import Address
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import PROTOCOL
-
-_DETACH: Final = pb.ClientFrame(detach=True).SerializeToString()
 
 _log = get_logger(__name__)
 
@@ -46,11 +43,13 @@ class _EndWaiter:
         self.outcome.set_result(classify_disconnect(ended))
 
 
-async def detach(dialer: Dialer, limit_s: float, answer_s: float, *, waits_for_start: bool = True) -> str:
+async def detach(
+    dialer: Dialer, limit_s: float, answer_s: float, *, waits_for_start: bool = True, farewell: bytes = b""
+) -> str:
     """Try for `limit_s` to end the dialer's session. Return why it may still be open, or "" if it is not.
 
     `answer_s` limits the wait for one node's confirmation. Without `waits_for_start`, give up if no node is running,
-    or if a mirror has lost its source.
+    or if a mirror has lost its source. `farewell` is a serialized ClientFrame that is merged into the detach.
     """
     backoff, reason = Backoff(AFTER_LOSS), f"the servers did not answer for {limit_s:g} s"
     with contextlib.suppress(TimeoutError):
@@ -58,7 +57,7 @@ async def detach(dialer: Dialer, limit_s: float, answer_s: float, *, waits_for_s
             while True:
                 await asyncio.sleep(backoff.next())
                 try:
-                    ended = await _send_detach((await dialer.search()).stream, answer_s)
+                    ended = await _send_detach((await dialer.search()).stream, answer_s, farewell)
                     if ended.confirms_detach:
                         return ""
                     if ended.reason == "source-away" and not waits_for_start:
@@ -73,10 +72,10 @@ async def detach(dialer: Dialer, limit_s: float, answer_s: float, *, waits_for_s
     return reason
 
 
-async def _send_detach(stream: ClientStream, answer_s: float) -> StreamEnded:
+async def _send_detach(stream: ClientStream, answer_s: float, farewell: bytes) -> StreamEnded:
     try:
         stream.start(waiter := _EndWaiter())
-        stream.write(_DETACH)
+        stream.write(pb.ClientFrame(detach=True).SerializeToString() + farewell)
         await asyncio.wait([waiter.outcome], timeout=answer_s)
         return waiter.outcome.result() if waiter.outcome.done() else StreamEnded(StreamEnd.LOST, "no answer")
     finally:

@@ -50,6 +50,7 @@ class WriteBack(Protocol):
     def is_settled(self) -> bool: ...
     @property
     def has_loss(self) -> bool: ...
+    def __len__(self) -> int: ...
     def settled(self, ino: int) -> asyncio.Future[None] | None: ...
     def cancelled(self, answer: asyncio.Future[pb.Response]) -> bool: ...
 
@@ -191,9 +192,9 @@ class MetaClient:
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""
-        if self.router is not None:
-            self.router.return_leases()  # a session that ends with leases counts as lost (invariant L13)
-        await self.connector.close()
+        if (router := self.router) is not None:
+            router.return_leases()
+        await self.connector.close(lambda: router is not None and not len(router.journal))
 
     async def __aenter__(self) -> None:
         pass
