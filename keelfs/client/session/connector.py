@@ -43,6 +43,7 @@ from keelfs.client.session.session import Session
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, BelowJunction, VolumeUrl
 from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import CACHED_S
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
