@@ -139,6 +139,7 @@ def other_requests(target: Sample) -> dict[str, Any]:
     """Return requests for the operations that name no inode, or that skip the inodes that they are not allowed to use."""
     return {
         "confirm": pb.Confirm(),
+        "log held changes": pb.LogHeld(),
         "admin_call": pb.AdminCall(),
         "await": pb.AwaitAcknowledged(seq=1),
         "ask for a lock": pb.LockWait(seq=1),

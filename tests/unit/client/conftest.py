@@ -17,3 +17,9 @@ async def meta() -> LocalMeta:
 @pytest.fixture
 async def fs(meta: LocalMeta) -> FileSystem:
     return mount(meta)
+
+
+@pytest.fixture
+def long_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the leader's timer from logging held changes, for tests that hold a batch or a pack back."""
+    monkeypatch.setattr("keelfs.metaserver.lease.held_changes.HOLD_S", 3600)

@@ -28,8 +28,10 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import invariants, reads
+from keelfs.metaserver.lease import held_changes
+from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.objects.codec import Codec
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, meta_pb2
 from tests.kit.client.kernel_calls import answer, close, read, write
 from tests.kit.client.local_mount import USER
 from tests.kit.servers.stream_peer import Harness, serving
@@ -168,6 +170,32 @@ class Scene:
                 meta.connector.reconnect("the test is over")
                 reachable.set()
         await until(lambda: meta.connector.reconnects > reconnects)
+
+    @contextlib.asynccontextmanager
+    async def unlogged(self, *, can_send: bool = False) -> AsyncIterator[None]:
+        """Like `away`, but mount `one` still gets early replies. So its changes return, and the leader only holds them."""
+        meta = self.one.meta
+        async with self.away(can_send=can_send):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(held_changes, "HOLD_S", 3600)
+                patch.setattr(meta.receiver, "frame", lambda got: meta.router.early_reply(meta_pb2.ServerFrame(held=got.held)))
+                yield
+
+    async def fail_over(self) -> None:
+        """Replace the leader, and wait until mount `two` is back. The changes that the leader has only held are lost there."""
+        server, reconnects = self.harness.server, self.two.meta.connector.reconnects
+        self.harness.fail_over()
+        await until(lambda: self.two.meta.connector.reconnects > reconnects)
+        await until(lambda: server.leader_state.leases.is_up_to_date(self.two.meta.session_id))
+
+    def end_grace(self) -> None:
+        """Make a new leader stop waiting for mount `one`, as it does after a lease period. The mount's claims remain."""
+        self.harness.server.leader_state.leases._revoke(self.one.meta.session_id, EVERYTHING)
+
+    async def expire_with_loss(self) -> None:
+        """Let the session of mount `one` expire at a new leader, so that its `unlogged` changes will arrive late."""
+        await self.fail_over()
+        await self.expire()
 
     async def expire(self) -> None:
         """Let the session of mount `one` expire."""

@@ -112,10 +112,10 @@ async def test_a_move_across_a_junction_unlinks_the_source_only_after_the_copy_i
 
 async def test_a_move_across_a_junction_keeps_the_source_file_if_the_copy_is_set_aside(tree: Tree) -> None:
     junctions = await tree.begin_move()
-    async with tree.inner.away():
+    async with tree.inner.unlogged():
         await tree.inner.one.write("to/f", DATA)
         await answer(junctions.names.unlink(await tree.ino(junctions, "up"), b"beside", USER))  # it waits for nothing
-        await tree.inner.expire()
+        await tree.inner.expire_with_loss()
         await tree.inner.two.write("to/f", b"theirs")
     source = await tree.ino(junctions, "d")
     for _ in range(2):

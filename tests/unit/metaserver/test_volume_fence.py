@@ -110,6 +110,7 @@ HARMLESS: dict[str, Callable[[Targets], list[Any]]] = {
     "reserve_headroom": lambda t: [pb.ReserveHeadroom(owners=[0])],
     "return_quota": lambda t: [pb.ReturnQuota(pool=1, bytes=1, grants=1)],
     "confirm": lambda t: [pb.Confirm()],
+    "log_held": lambda t: [pb.LogHeld()],
     "await_acknowledged": lambda t: [pb.AwaitAcknowledged(seq=1)],
 }
 

@@ -34,11 +34,11 @@ async def both(tmp_path: Path) -> AsyncIterator[Scene]:
 
 async def test_closed_files_are_written_back_even_after_the_session_has_expired(both: Scene) -> None:
     session = both.one.meta.session_id
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/tmp", DATA)
         await both.one.rename("d/tmp", "d/new")
         await both.one.write("d/old", b"short")
-        await both.expire()
+        await both.expire_with_loss()
         assert slice_allocations.of_session(both.harness.server.store, session), "gc spares its objects"
         assert await both.two.read("d/new") is None
     await both.one.sync()
@@ -46,7 +46,7 @@ async def test_closed_files_are_written_back_even_after_the_session_has_expired(
 
 
 async def test_changes_whose_answers_were_lost_are_applied_once(both: Scene) -> None:
-    async with both.away(can_send=True):
+    async with both.unlogged(can_send=True):
         await both.one.write("d/log", b"once", os.O_APPEND)
         await both.one.rename("d/log", "d/moved")
         both.one.meta.router.journal.hurry()

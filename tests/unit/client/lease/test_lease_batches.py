@@ -24,6 +24,8 @@ from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 PACKED: Final = bytes(range(256)) * 40
 
 
@@ -218,10 +220,10 @@ async def test_concurrent_writers_rarely_send_a_commit_separately_from_its_creat
 
 @pytest.mark.full
 async def test_a_refused_batch_sets_aside_only_the_conflicting_file(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         for name in "abc":
             await both.one.write(f"d/{name}", PACKED + name.encode())
-        await both.expire()
+        await both.expire_with_loss()
         await both.two.write("d/b", b"theirs")
     await until(lambda: both.one.meta.router.journal.losses.replays)
     (aside,) = [name.decode() for name in both.at_server("d") if name.startswith(b"b.set-aside")]
@@ -230,7 +232,7 @@ async def test_a_refused_batch_sets_aside_only_the_conflicting_file(both: Scene)
 
 
 async def test_a_file_that_is_still_in_the_journal_stays_open_across_a_reconnect(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         ino, fh = await create_and_write(both, "f", b"")
     await both.one.sync()
     assert both.harness.server.leader_state.tables.open_files.held(ino)
@@ -331,7 +333,8 @@ async def test_an_unlink_does_not_wait_for_a_commit_sent_separately_from_its_cre
     both.store.open.clear()
     closing = asyncio.ensure_future(close(both.one.fs, *first))
     await until(lambda: router.journal.batcher.batch is None)
-    assert router.change(pb.Request(unlink=pb.Unlink(parent=parent, name=b"first"))).done()
+    await router.change(pb.Request(unlink=pb.Unlink(parent=parent, name=b"first")))
+    assert not closing.done()
     both.store.open.set()
     await closing
     await close(both.one.fs, *second)

@@ -12,7 +12,6 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.client.lease import held_directories
 from keelfs.metaserver.lease import conflicts
-from keelfs.metaserver.lease.table import EVERYTHING
 from tests.kit.client.kernel_calls import answer
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import renames_directories_locally, scene
@@ -24,9 +23,10 @@ async def test_a_create_that_waits_for_an_absent_leaseholder_does_not_block_othe
         await both.one.mkdir("d")
         await both.one.write("d/job")
         await both.one.sync()
-        async with both.away():
+        async with both.unlogged():
             await both.one.write("d/lock", flags=os.O_EXCL)
-            both.harness.server.leader_state.leases._revoke(both.one.meta.session_id, EVERYTHING)
+            await both.fail_over()
+            both.end_grace()
             create_task = asyncio.create_task(both.two.write("d/lock", flags=os.O_EXCL))
             await until(lambda: both.two.meta.session.postponed)
             assert await both.two.read("file") == b"data"
@@ -57,9 +57,9 @@ async def test_a_late_rename_does_not_move_files_that_another_mount_has_written(
             await both.one.mkdir(path)
         await both.one.write("d/a/b/f", b"old")
         await both.one.sync()
-        async with both.away():
+        async with both.unlogged():
             await both.one.rename(moved, "d/moved")
-            await both.expire()
+            await both.expire_with_loss()
             await both.two.write(written, b"synced")
             await both.two.sync()
         await answer(both.one.meta.drained())

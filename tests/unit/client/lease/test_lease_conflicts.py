@@ -36,6 +36,8 @@ from tests.kit.logs import capture_logs
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, renames_directories_locally, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))
 
 
@@ -60,7 +62,7 @@ async def after_expiry(both: Scene) -> AsyncIterator[None]:
     await both.one.write("e/other", OTHER)
     both.one.meta.router.journal.packer.close_pack()
     await both.one.data.transfers.pack_uploader.settle()
-    await both.expire()
+    await both.expire_with_loss()
     yield
 
 
@@ -92,7 +94,7 @@ async def test_only_the_file_that_both_mounts_have_changed_is_set_aside(
         if operation == "replace":
             await mount.rename(f"d/tmp-{data[0]}", "d/f")
 
-    async with both.away():
+    async with both.unlogged():
         await change(both.one, local_change, MINE)
         async with after_expiry(both):
             await change(both.two, remote_change, THEIRS)
@@ -107,7 +109,7 @@ async def test_only_the_file_that_both_mounts_have_changed_is_set_aside(
 async def test_a_remote_chmod_create_or_append_does_not_conflict_with_late_changes(both: Scene) -> None:
     await both.one.write("d/log", b"0")
     await both.one.sync()
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
         await both.one.write("d/log", b"1", os.O_APPEND)
         await chmod(both.one, "d", 0o700)
@@ -125,7 +127,7 @@ async def test_a_late_write_does_not_conflict_with_a_truncation_by_the_same_moun
     both.store.open.clear()
     await both.one.write("d/f", MINE)
     await until(lambda: len(journal) == 1, "the answer to the truncation")
-    async with both.away():
+    async with both.unlogged():
         both.store.open.set()
         async with after_expiry(both):
             await chmod(both.two, "d/f", 0o600)
@@ -134,12 +136,12 @@ async def test_a_late_write_does_not_conflict_with_a_truncation_by_the_same_moun
 
 
 async def test_a_late_append_does_not_hide_a_conflicting_remote_write(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", b"1", os.O_APPEND)
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back until the append is applied
         both.store.open.clear()
         await both.one.write("d/f", b"mine")
-        await both.expire()
+        await both.expire_with_loss()
         await both.two.write("d/f", b"2", os.O_APPEND)
     state, ino = both.harness.server.store, await both.two.ino("d/f")
     await until(lambda: reads.getattr(state, ino).size == len(OLD) + 2, "the append")
@@ -150,9 +152,9 @@ async def test_a_late_append_does_not_hide_a_conflicting_remote_write(both: Scen
 
 async def test_late_changes_of_one_mount_do_not_conflict_across_a_failover(both: Scene) -> None:
     both.store.open.clear()
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
-        await both.expire()
+        await both.expire_with_loss()
     await until(lambda: len(both.one.meta.router.journal) == 1, "the answer to the truncation")
     both.harness.fail_over()
     both.store.open.set()
@@ -172,13 +174,13 @@ async def test_a_new_leader_detects_a_remote_append_that_preceded_a_late_append(
     append = journal.last
     journal.reached(append)
     await until(lambda: len(journal) == 1, "the answer to the truncation")
-    async with both.away():
+    async with both.unlogged():
         both.store.open.set()
         await both.one.data.transfers.pack_uploader.settle()
         both.store.open.clear()
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.write("d/f", b"mine")
-        await both.expire()
+        await both.expire_with_loss()
         if remote_data:
             await both.two.write("d/f", remote_data, os.O_APPEND)
     await until(lambda: journal.has_answers(append), "the answer to the append")
@@ -194,14 +196,14 @@ async def test_a_file_created_by_late_changes_can_be_unlinked_after_a_failover(
     both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = both.one.meta.router.journal
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/new", b"0")
         await both.one.write("d/new", b"1", flags)
         last_write = journal.last
         both.store.open.clear()
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.unlink("d/new")
-        await both.expire()
+        await both.expire_with_loss()
         monkeypatch.setattr("keelfs.metaserver.replica.writes._by_volume", one_entry_each)
     await until(lambda: journal.has_answers(last_write), "the answers")
     both.harness.fail_over()
@@ -227,17 +229,17 @@ async def test_a_failover_between_two_late_commits_sets_nothing_aside(both: Scen
     monkeypatch.setattr("keelfs.client.session.slice_service.COMMIT_SLICES_MAX", 1)
     monkeypatch.setattr(session, "_limits", replace(session._limits, in_flight_requests=1))
     monkeypatch.setattr(session, "take", fail_over_after_a_commit)
-    async with both.away():
+    async with both.unlogged():
         for chunk in (1, 2):
             await write(fs, ino, opened.fh, chunk * CHUNK_BYTES, MINE)
-        await both.expire()
+        await both.expire_with_loss()
     await close(fs, ino, opened.fh)
     assert (await set_aside(both), failovers) == ({}, [])
     assert (await both.two.find("d/f")).fields.size == 2 * CHUNK_BYTES + len(MINE)
 
 
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
         await chmod(both.one, "d/f", 0o666)
         async with after_expiry(both):
@@ -248,7 +250,7 @@ async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
 
 async def test_name_conflicts_are_set_aside_logged_and_reported_by_fsync(both: Scene) -> None:
     with capture_logs() as logs:
-        async with both.away():
+        async with both.unlogged():
             await both.one.write("d/new", MINE)
             await both.one.mkdir("d/sub")
             await both.one.write("d/sub/below", OLD)
@@ -267,7 +269,7 @@ async def test_name_conflicts_are_set_aside_logged_and_reported_by_fsync(both: S
 
 
 async def test_files_of_a_removed_directory_are_set_aside_in_a_private_directory(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
         await both.one.write("d/new", OLD)
         async with after_expiry(both):
@@ -320,7 +322,7 @@ async def test_a_set_aside_copy_is_no_more_readable_than_the_original(both: Scen
     elif barrier in ("chown", "move"):
         stranger = (USER.uid, 2000)
     await leaseholder.sync()
-    async with both.away():
+    async with both.unlogged():
         await leaseholder.write("d/f", b"mine", 0)
         async with after_expiry(both):
             await other_mount.write("d/f", THEIRS)
@@ -351,7 +353,7 @@ async def test_data_written_after_a_refused_access_restriction_stays_private(
     await leaseholder.write("d/sub/f", OLD)
     await chmod(leaseholder, "d/private", 0o700)
     await leaseholder.sync()
-    async with both.away():
+    async with both.unlogged():
         if operation == "move":
             await leaseholder.rename(restricted, "d/private/x")
         else:
@@ -377,7 +379,7 @@ async def test_a_file_is_not_moved_or_copied_into_a_directory_whose_chmod_was_re
     await leaseholder.mkdir("d/sub")
     await leaseholder.write("d/large", OLD * 200)
     await leaseholder.sync()
-    async with both.away():
+    async with both.unlogged():
         await chmod(leaseholder, "d/sub", 0o700)
         arrive = {"rename": leaseholder.rename, "link": leaseholder.link, "copy": partial(copy, leaseholder)}[operation]
         arriving = asyncio.ensure_future(arrive("d/large", "d/sub/x"))  # only the copy waits for the service
@@ -417,7 +419,7 @@ async def test_changes_that_rely_on_a_refused_chmod_are_not_applied(
     }[case]
     if case == "deep":  # as after a takeover
         monkeypatch.setattr(leaseholder.aside_files, "names", dict)
-    async with both.away():
+    async with both.unlogged():
         await chmod(leaseholder, restricted, 0o700)
         await dependent_change()
         async with after_expiry(both):
@@ -441,17 +443,17 @@ async def test_a_waiting_change_fails_only_below_a_refused_chmod_even_if_its_pat
     leaseholder.meta.router.held.hand_over((ino,))
     await leaseholder.sync()
     monkeypatch.setattr(leaseholder.aside_files, "names", dict)
-    async with both.away():
+    async with both.unlogged():
         await chmod(leaseholder, "d", 0o700)
         waiting = leaseholder.meta.change(pb.Request(setattr={"ino": ino, "valid": FATTR_MODE, "mode": 0o750}))
-        await both.expire()
+        await both.expire_with_loss()
         await chmod(both.two, "d", 0o775)
     with pytest.raises(FsError, match="set aside") if path == "d/f" else contextlib.nullcontext():
         await waiting
 
 
 async def test_a_late_chmod_that_narrows_access_is_applied_even_if_an_earlier_one_is_refused(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await chmod(both.one, "d/f", 0o600)
         await chmod(both.one, "d", 0o750)
         async with after_expiry(both):
@@ -503,7 +505,7 @@ async def test_setting_a_file_aside_fetches_its_path_from_the_service_if_unknown
     """A mount does not know the paths after a takeover."""
     monkeypatch.setattr(both.one.aside_files, "names", dict)
     both.one.meta.router.state.names.clear()
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
         async with after_expiry(both):
             await both.two.write("d/f", THEIRS)
@@ -515,7 +517,7 @@ async def test_setting_a_file_aside_fetches_its_path_from_the_service_if_unknown
 async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, operation: str) -> None:
     await both.one.mkdir("d/archive")
     await both.one.sync()
-    async with both.away():
+    async with both.unlogged():
         await (both.one.rename if operation == "rename" else both.one.link)("d/f", "d/archive/f")
         if operation == "link and unlink":
             await both.one.unlink("d/f")
@@ -528,7 +530,7 @@ async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, 
 
 @pytest.mark.parametrize("names", [("d/tmp", "d/f"), ("d/f", "d/tmp")])
 async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(both: Scene, names: tuple[str, str]) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/tmp", MINE)
         await both.one.rename(*names, RENAME_EXCHANGE)
         await both.one.unlink("d/tmp")
@@ -541,7 +543,7 @@ async def test_a_late_rename_does_not_replace_the_file_that_it_meant_to_move(bot
     """Another mount has swapped the two names, so both still resolve to inodes that the rename expects."""
     await both.one.write("d/next", MINE)
     await both.one.sync()
-    async with both.away():
+    async with both.unlogged():
         await both.one.rename("d/next", "d/f")
         async with after_expiry(both):
             await both.two.rename("d/next", "d/f", RENAME_EXCHANGE)
@@ -564,7 +566,7 @@ async def copy(mount: Mount, path: str, target: str) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("remote_change", ["rewrite", "truncate", "remove"])
 async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, remote_change: str) -> None:
-    async with both.away():
+    async with both.unlogged():
         await copy(both.one, "d/f", "e/copy")
         async with after_expiry(both):
             await (
@@ -587,7 +589,7 @@ async def test_a_large_copy_shares_the_source_slices_and_is_committed_before_it_
 @pytest.mark.full
 async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
     fs, ino = both.one.fs, await both.one.ino("d/f")
-    async with both.away():
+    async with both.unlogged():
         opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
         await write(fs, ino, opened.fh, 0, MINE * 200)
         await both.one.data.store()
@@ -599,7 +601,7 @@ async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene
 
 
 async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with both.away():
+    async with both.unlogged():
         with monkeypatch.context() as patch:
             patch.setattr(type(both.one.meta.time), "now_ns", lambda _: time.time_ns() + 300 * 10**9)
             await both.one.write("d/f", MINE)
@@ -610,7 +612,7 @@ async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Sce
 
 
 async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/tmp", MINE * 10)
         await both.one.rename("d/tmp", "d/f")
         async with after_expiry(both):
@@ -620,7 +622,7 @@ async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -
 
 
 async def test_a_file_that_does_not_fit_in_the_volume_is_set_aside_on_local_disk(both: Scene) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/new", MINE * 10)
         async with after_expiry(both):
             await both.limit("", bytes=60_000)
@@ -631,7 +633,7 @@ async def test_a_file_that_does_not_fit_in_the_volume_is_set_aside_on_local_disk
 
 
 async def test_the_changes_of_a_closed_session_are_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/f", MINE)
         async with after_expiry(both):
             monkeypatch.setattr(dormant, "KEPT_S", -1)
@@ -640,7 +642,7 @@ async def test_the_changes_of_a_closed_session_are_set_aside(both: Scene, monkey
 
 
 async def test_a_mount_that_missed_a_store_move_sets_aside_its_data_in_the_old_store(both: Scene, tmp_path: Path) -> None:
-    async with both.away(), both.harness.admin_stub() as stub:
+    async with both.unlogged(), both.harness.admin_stub() as stub:
         await both.one.write("d/f", MINE)
         async with after_expiry(both):
             for changes in ({"store": f"file://{tmp_path}/new", "far_store": f"file://{tmp_path}/old"}, {"far_store": ""}):
@@ -656,7 +658,7 @@ async def test_data_written_to_the_old_store_is_set_aside_if_a_mount_wakes_as_th
         changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
         return json.loads(changed.settings_json)
 
-    async with both.away(), both.harness.admin_stub() as stub:
+    async with both.unlogged(), both.harness.admin_stub() as stub:
         await both.one.write("d/new", MINE)
         async with after_expiry(both):
             moving = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
@@ -677,7 +679,7 @@ def test_a_mount_that_missed_a_store_move_still_reads_its_objects_in_the_old_sto
 
 async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene) -> None:
     session = both.one.meta.session
-    async with both.away():
+    async with both.unlogged():
         await both.one.write("d/new", MINE)
         await until(lambda: session.unanswered, "the batch")
         async with after_expiry(both):
@@ -689,7 +691,7 @@ async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene)
 @pytest.mark.parametrize("is_journaled", [False, True])
 async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_journaled: bool) -> None:
     fs, ino = both.one.fs, await both.one.ino("d/f")
-    async with both.away():
+    async with both.unlogged():
         opened = await answer(fs.io.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
         await write(fs, ino, opened.fh, 0, MINE)
         async with after_expiry(both):

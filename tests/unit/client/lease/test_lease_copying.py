@@ -1,4 +1,4 @@
-"""What it costs to copy a tree in, and that a job on the same mount is not affected.
+"""What it costs to copy a tree in.
 
 Each tool makes the calls that strace(1) shows for one of its files: rsync, rclone, GNU tar and uv.
 """
@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import random
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -20,7 +19,8 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.base.processes import THREAD
 from keelfs.client.files import access_times
-from keelfs.client.lease import batcher, bulk_work, packer
+from keelfs.client.lease import batcher, packer
+from keelfs.client.lease.demand import CHANGES_MIN
 from keelfs.client.operations import FATTR_ATIME, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import reads
 from keelfs.core.ops.fallocate import KEEP_SIZE
@@ -29,33 +29,31 @@ from tests.kit.client.kernel_calls import answer, close, write
 from tests.kit.client.local_mount import USER
 from tests.unit.client.lease_scene import Mount, Scene, change_and_check, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 OLD, NEW = b"old" * 3000, b"new" * 2900
-#: No process has these IDs, so /proc does not affect the tests.
-TOOL, JOB = 1 << 23, 1 << 24
-BULK_FILES: Final = 8
+TOOL, JOB = 1 << 23, 1 << 24  # the IDs of two threads
 DIRECTORIES: Final = [f"tree/{number}" for number in range(8)]
 PATHS: Final = [f"{directory}/{number}" for directory in DIRECTORIES for number in range(4)]
-#: The first files earn the leases.
-FIRST, REST = PATHS[:BULK_FILES], PATHS[BULK_FILES:]
+FIRST, REST = PATHS[:8], PATHS[8:]
 LEASES: Final = 6
 
 
 @pytest.fixture
 async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    """Mount `one` has written the tree without a lease. No timer seals a batch or a pack."""
+    """Mount `one` has written the tree, and has a lease only on its top. No timer seals a batch or a pack."""
     for module, name in ((packer, "OPEN_S"), (packer, "UPLOAD_S"), (batcher, "WRITE_BACK_S"), (batcher, "GROW_S")):
         monkeypatch.setattr(module, name, 3600)
     monkeypatch.setattr(access_times, "BATCH_S", 3600)  # the report of a read would write the journal back
-    monkeypatch.setattr(bulk_work, "BULK_FILES", 1000)
-    monkeypatch.setattr(bulk_work, "BRANCH_FILES", BULK_FILES - 2)
-    monkeypatch.setattr(bulk_work, "SUBDIRECTORY_FILES", BULK_FILES // 2)
     async with scene(tmp_path) as mounts:
         for path in ("tree", *DIRECTORIES):
             await mounts.one.mkdir(path)
         for path in PATHS:
             await mounts.one.write(path, OLD)
-        mounts.one.meta.router.held.bulk._trees.clear()  # that was long ago
-        monkeypatch.setattr(bulk_work, "BULK_FILES", BULK_FILES)
+        await mounts.one.sync()
+        mounts.one.meta.router.held.return_all()
+        await mounts.one.take("tree")
+        await mounts.one.sync()
         yield mounts
 
 
@@ -140,7 +138,7 @@ async def uv(mount: Mount, path: str) -> None:
 async def fill_cache(mount: Mount) -> None:
     """Leave `cache/last` in a pack, and without a lease."""
     await mount.mkdir("cache")
-    for name in (*range(2 * BULK_FILES), "last"):
+    for name in (*range(2 * CHANGES_MIN), "last"):
         await mount.write(f"cache/{name}", NEW)
     await mount.sync()
     mount.meta.router.held.return_all()
@@ -170,12 +168,6 @@ async def test_replacing_a_tree_takes_one_request_for_each_directory(both: Scene
     assert [await both.two.read(path) for path in PATHS] == [NEW] * len(PATHS)
 
 
-async def test_a_mount_that_cannot_see_the_process_leases_no_existing_directory(both: Scene) -> None:
-    for path in PATHS:
-        await rsync(both.one, path)
-        assert size_at_server(both, path) == len(NEW)
-
-
 async def test_the_open_of_a_replaced_file_waits_for_the_rename(both: Scene) -> None:
     old = await both.one.ino(REST[0])
     await copy(both, [*FIRST, *REST])
@@ -200,86 +192,6 @@ async def test_links_to_files_without_a_lease_ask_for_none(both: Scene) -> None:
             for path in REST:
                 await both.one.link(path, f"{path}.link")
     assert +counts == {"link": len(REST)}
-
-
-@pytest.mark.parametrize("directory", [DIRECTORIES[2], DIRECTORIES[-1], f"{DIRECTORIES[2]}/new"])
-async def test_the_shards_of_a_job_in_the_same_tree_are_not_written_back(both: Scene, directory: str) -> None:
-    await copy(both, [*FIRST, REST[0]])
-    with process(TOOL):
-        await both.one.mkdir(f"{DIRECTORIES[2]}/new")
-    assert await both.one.holds(DIRECTORIES[2])
-    for rank in range(BULK_FILES - 3):  # with more, the directory would have enough files of its own
-        with process(JOB + rank):
-            await both.one.write(f"{directory}/{rank}.tmp", OLD)
-            assert size_at_server(both, f"{directory}/{rank}.tmp") == len(OLD)
-        await copy(both, [REST[4 + rank]])
-        with process(JOB + rank):
-            await both.one.rename(f"{directory}/{rank}.tmp", f"{directory}/{rank}.shard")
-            assert size_at_server(both, f"{directory}/{rank}.shard") == len(OLD)
-
-
-@pytest.mark.parametrize("directory", [DIRECTORIES[2], DIRECTORIES[-1]])
-async def test_a_checkpoint_is_not_written_back_while_another_thread_of_its_process_copies(
-    both: Scene, monkeypatch: pytest.MonkeyPatch, directory: str
-) -> None:
-    monkeypatch.setattr(bulk_work.BulkWork, "_caller", lambda self: TOOL)
-    await copy(both, [*FIRST, REST[0]])
-    assert await both.one.holds(DIRECTORIES[2])
-    with process(JOB):
-        await both.one.write(f"{directory}/tmp", OLD)
-        await both.one.rename(f"{directory}/tmp", f"{directory}/checkpoint")
-    assert size_at_server(both, f"{directory}/checkpoint") == len(OLD)
-
-
-async def test_a_job_s_open_file_is_not_written_back_when_a_copy_reaches_its_directory(both: Scene) -> None:
-    with process(JOB):
-        ino, fh = await create(both.one, f"{DIRECTORIES[2]}/shard.tmp")
-    await copy(both, [*FIRST, REST[0]])
-    assert await both.one.holds(f"{DIRECTORIES[2]}/shard.tmp")
-    with process(JOB):
-        await write(both.one.fs, ino, fh, 0, OLD)
-        await close(both.one.fs, ino, fh)
-        assert size_at_server(both, f"{DIRECTORIES[2]}/shard.tmp") == len(OLD)
-        await both.one.rename(f"{DIRECTORIES[2]}/shard.tmp", f"{DIRECTORIES[2]}/shard")
-    assert b"shard" in both.at_server(DIRECTORIES[2])
-
-
-@pytest.mark.parametrize(("who", "flags", "size"), [(JOB, os.O_APPEND, len(OLD + NEW)), (TOOL, os.O_TRUNC, len(NEW))])
-async def test_an_older_file_that_is_changed_in_place_is_not_written_back(both: Scene, who: int, flags: int, size: int) -> None:
-    await copy(both, [*FIRST, REST[0]])
-    ino = await both.one.ino(REST[1])
-    assert not both.one.meta.write_back_bytes(ino)
-    with process(who):
-        fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
-        await write(both.one.fs, ino, fh, 0, NEW)
-        await close(both.one.fs, ino, fh)
-    assert size_at_server(both, REST[1]) == size
-    assert await both.one.holds(DIRECTORIES[2])
-
-
-@pytest.mark.parametrize(("flags", "size"), [(os.O_APPEND, len(NEW + OLD)), (os.O_TRUNC, len(OLD))])
-async def test_what_a_job_writes_into_a_file_that_was_just_copied_is_not_written_back(
-    both: Scene, flags: int, size: int
-) -> None:
-    await copy(both, [*FIRST, REST[0]])
-    ino = await both.one.ino(REST[0])
-    with process(JOB):
-        fh = (await both.one.fs.io.open(ino, os.O_WRONLY | flags, USER)).fh
-    await write(both.one.fs, ino, fh, len(NEW) * (flags == os.O_APPEND), OLD[:-1])
-    await close(both.one.fs, ino, fh)
-    assert size_at_server(both, REST[0]) == size - 1
-
-
-@pytest.mark.parametrize("is_rotating", [False, True])
-async def test_a_checkpoint_after_the_bulk_work_of_its_process_is_not_written_back(both: Scene, is_rotating: bool) -> None:
-    """Regression: the process kept using its leases after its pause, also for new directories."""
-    await copy(both, [*FIRST, REST[0]])
-    held = both.one.meta.router.held
-    held.bulk._clock = lambda: time.monotonic() + 2 * bulk_work.PAUSE_S
-    held.rotation.directory = await both.one.ino(DIRECTORIES[2]) if is_rotating else 0
-    with process(TOOL):
-        await both.one.write(f"{DIRECTORIES[2]}/model", OLD)
-    assert size_at_server(both, f"{DIRECTORIES[2]}/model") == len(OLD)
 
 
 async def test_a_reader_on_another_mount_costs_a_copy_one_upload_for_each_look(both: Scene) -> None:
@@ -315,7 +227,7 @@ async def test_a_crash_loses_no_file_that_tar_has_removed_and_written_again(both
     with process(TOOL):
         await both.one.unlink(REST[1])
         await both.one.sync()
-        for number in range(BULK_FILES * is_linked):  # the removal has ended the lease
+        for number in range(CHANGES_MIN * is_linked):  # the removal has ended the lease
             await both.one.write(f"{DIRECTORIES[2]}/other{number}")
         assert await both.one.holds(DIRECTORIES[2])
         await both.one.write(REST[1], NEW)
@@ -340,7 +252,7 @@ async def test_a_tree_that_was_emptied_first_is_filled_without_waiting_for_each_
     with process(TOOL):
         for path in REST:
             await both.one.unlink(path)
-        for number in range(2 * BULK_FILES):
+        for number in range(2 * CHANGES_MIN):
             await both.one.write(f"{DIRECTORIES[2]}/other{number}")
         await both.one.sync()
         await both.one.write(REST[0], NEW)
@@ -379,9 +291,6 @@ async def test_a_preallocation_reaches_the_service(both: Scene, data: bytes) -> 
 
 @pytest.mark.parametrize("seed", range(2))
 async def test_random_changes_by_several_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(bulk_work, "BULK_FILES", 4)
-    monkeypatch.setattr(bulk_work, "BRANCH_FILES", 1)
-    monkeypatch.setattr(bulk_work.BulkWork, "covers_all_programs", lambda self, directory: False)
     monkeypatch.setattr("keelfs.client.lease.demand.QUIET_S", 0)
 
     async def work(both: Scene, number: int) -> None:

@@ -26,6 +26,8 @@ from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 DATA: Final = bytes(range(256)) * 40
 
 

@@ -7,12 +7,11 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
-from unittest import mock
 
 import pytest
 
 from keelfs.client.attr import Attr, times_of
-from keelfs.client.lease import bulk_work, demand, held_directories, packer
+from keelfs.client.lease import demand, packer
 from keelfs.client.lease.demand import PAID_OFF_CHANGES, RECALLED_CHANGES, Demand
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
@@ -20,6 +19,8 @@ from tests.kit.client.kernel_calls import answer
 from tests.kit.servers.meta_calls import meta_calls
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
+
+pytestmark = pytest.mark.usefixtures("long_hold")
 
 PACKED: Final = bytes(range(256)) * 40
 _Reader = Callable[[Scene, list[bytes]], Awaitable[None]]
@@ -95,19 +96,12 @@ async def test_a_reader_that_never_stops_causes_few_recalls_and_sees_every_file(
     assert await both.one.holds("d")
 
 
-async def test_a_slow_write_back_does_not_end_the_bulk_work(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: the writer's own wait counted as a pause, so it needed another 128 files to get its lease back."""
+async def test_a_writer_gets_its_lease_back_after_a_slow_write_back(both: Scene) -> None:
     names: list[bytes] = []
-    now_s, held = 0.0, both.one.meta.router.held
-    monkeypatch.setattr(held_directories, "time", mock.Mock(monotonic=lambda: now_s))
-    monkeypatch.setattr(held.bulk, "_clock", lambda: now_s)
-    monkeypatch.setattr(bulk_work, "BULK_FILES", 2 * RECALLED_CHANGES)
-    monkeypatch.setattr(bulk_work, "PAUSE_S", 0.2)
-    await write(both, names, 2 * RECALLED_CHANGES + PAID_OFF_CHANGES)
+    await write(both, names, PAID_OFF_CHANGES)
     both.store.open.clear()
     listing = asyncio.ensure_future(ls(both, names))
-    await until(lambda: not held.state.directories)
-    now_s += 1
+    await until(lambda: not both.one.meta.router.state.directories)
     both.store.open.set()
     await listing
     await write(both, names, RECALLED_CHANGES)
@@ -132,5 +126,5 @@ def test_the_wait_for_the_next_lease_doubles_until_a_lease_pays_off(monkeypatch:
             now_s += 0.1
             lease_demand.note_leased_change(1)
         lease_demand.recalled(1)
-        waits.append(next(n for n in itertools.count(1) if lease_demand.count(1, saves_lease=False, is_removal=False)))
+        waits.append(next(n for n in itertools.count(1) if lease_demand.count(1, is_expected=False, is_removal=False)))
     assert waits == [5, 10, 20, 40, 80, 160, 320, 640, 1024, 1024, 5, 10]

@@ -18,6 +18,8 @@ from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 
 @pytest.fixture
 async def both(tmp_path: Path) -> AsyncIterator[Scene]:
@@ -72,28 +74,28 @@ async def test_only_the_first_directory_of_a_tree_is_removed_without_a_lease(
 
 
 @pytest.mark.full
-async def test_a_mount_soon_stops_requesting_leases_for_scattered_removals(both: Scene, sent: Counter[str]) -> None:
+async def test_scattered_removals_ask_for_no_lease_once_the_removal_of_a_tree_has_ended(
+    both: Scene, sent: Counter[str]
+) -> None:
     await write_tree(both, 12, 2)
     await remove_directory(both.one, "tree/0")
+    both.one.meta.router.held.tree_removal._removed_s -= 2 * demand.IN_A_ROW_S
     for directory in range(1, 12):
         await both.one.unlink(f"tree/{directory}/0")
-    assert sent["acquire_lease"] + sent["load_entries"] == demand.TREE_DIRECTORIES
+    assert not sent["acquire_lease"] + sent["load_entries"]
 
 
 @pytest.mark.parametrize(("is_removal", "changes"), [(True, 12), (False, 124)])
 def test_removals_trigger_a_lease_on_a_large_directory_sooner_than_other_changes(is_removal: bool, changes: int) -> None:
     lease_demand = demand.Demand(lambda: 0.0)
-    lease_demand.note_removal(1)
-    *earlier, last = [lease_demand.count(1, saves_lease=False, is_removal=is_removal) for _ in range(changes)]
+    *earlier, last = [lease_demand.count(1, is_expected=False, is_removal=is_removal) for _ in range(changes)]
     assert max(earlier) <= footprint.WHOLE_ENTRIES_MAX < last
 
 
 def test_the_removal_of_a_tree_leaves_a_contended_directory_shared() -> None:
     lease_demand = demand.Demand(lambda: 0.0)
-    lease_demand.count(1, saves_lease=False, is_removal=True)
-    lease_demand.removed(1)
     lease_demand.changed_elsewhere(2)
-    assert [bool(lease_demand.count(ino, saves_lease=False, is_removal=True)) for ino in (2, 3)] == [False, True]
+    assert [bool(lease_demand.count(ino, is_expected=True, is_removal=True)) for ino in (2, 3)] == [False, True]
 
 
 async def test_removals_do_not_wait_for_the_journal(both: Scene) -> None:

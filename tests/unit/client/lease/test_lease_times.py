@@ -42,9 +42,9 @@ async def test_a_late_change_does_not_overwrite_a_write_made_with_the_clock_set_
         await both.one.mkdir("d")
         await both.one.write("d/f", b"old")
         await both.one.sync()
-        async with both.away():
+        async with both.unlogged():
             await both.one.write("d/f", b"late")
-            await both.expire()
+            await both.expire_with_loss()
             monkeypatch.setattr(both.harness.server.resources.time, "clock_ns", lambda: time.time_ns() - behind_ns)
             await both.two.write("d/f", b"synced")
             await both.two.sync()
@@ -60,12 +60,12 @@ async def test_a_late_change_keeps_its_mtime_but_gets_the_ctime_of_its_arrival(t
         await both.one.write("d/old", b"old")
         await both.one.sync()
         paths = ("d", "d/old", "d/new", "d/sub")
-        async with both.away():
+        async with both.unlogged():
             await both.one.write("d/old", b"late")
             await both.one.write("d/new", b"late")
             await both.one.mkdir("d/sub")
             mtimes = [times_of(await both.one.find(path))[1] for path in paths]
-            await both.expire()
+            await both.expire_with_loss()
             backup_ns = time.time_ns()
             assert await both.two.read("d/old") == b"old"
         await both.one.sync()

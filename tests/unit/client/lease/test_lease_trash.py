@@ -21,6 +21,8 @@ from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 
 @pytest.fixture(autouse=True)
 def _independent_of_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +173,7 @@ async def test_a_restore_of_a_tree_waits_for_the_removals_in_it(both):
     first, *others = await remove_until_leased(both.one, f"{top}/0")
     place, leases = await both.one.place(first), both.harness.server.leader_state.tables.leases
     source, recalled = await both.two.place(top), leases.recalled
-    async with both.away():
+    async with both.unlogged():
         await both.one.fs.names.unlink(*place, USER)
         restore = asyncio.ensure_future(both.two.fs.names.rename(*source, both.two.fs.root, b"back", 0, USER))
         await until(lambda: leases.recalled > recalled)
@@ -189,10 +191,10 @@ async def test_a_late_removal_from_the_trash_does_not_delete_a_restored_file(tmp
         paths = await remove_until_leased(both.one, f"{top}/0" if restored == "tree" else USER_TRASH)
         ino, places = await both.one.ino(paths[0]), [await both.one.place(path) for path in paths[:2]]
         await both.one.sync()
-        async with both.away():
+        async with both.unlogged():
             for place in places:
                 await both.one.fs.names.unlink(*place, USER)
-            await both.expire()
+            await both.expire_with_loss()
             if restored == "file that is removed again":  # from the same place, so that it gets the same name
                 (directory,) = [path for path in paths if path.endswith(f"-{int(places[0][1].split(b'-')[0])}-0")]
                 await both.two.rename(directory, "back")
@@ -223,7 +225,7 @@ async def test_unsent_trash_removals_and_later_writes_survive_a_sweep_or_failove
         inodes, places = [await leaseholder.ino(path) for path in paths], [await leaseholder.place(path) for path in paths]
         await leaseholder.write("live/new", b"old")
         await leaseholder.sync()
-        async with both.away():
+        async with both.unlogged():
             for place in places:
                 await leaseholder.fs.names.unlink(*place, USER)
             await leaseholder.write("live/new", b"new")

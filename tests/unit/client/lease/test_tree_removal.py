@@ -7,12 +7,11 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
 from keelfs.base.errors import FsError
-from keelfs.client.lease import bulk_work, demand
+from keelfs.client.lease import demand
 from keelfs.core import footprint, reads
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer
@@ -24,8 +23,7 @@ EMPTY = [f"top/{number}" for number in range(20)]
 
 
 @pytest.fixture
-async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
-    monkeypatch.setattr(bulk_work, "BULK_FILES", 128)
+async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
     async with scene(tmp_path, trash_days=getattr(request, "param", 1)) as mounts:
         yield mounts
 
@@ -118,7 +116,6 @@ async def test_the_first_removal_in_a_subtree_pays_for_the_rest(both: Scene, mon
 
 
 async def test_each_directory_of_a_tree_is_leased_at_its_first_removal(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demand, "TREE_DIRECTORIES", 0)
     await make(both, both.two, ["top", *EMPTY[:5], "top/full", "top/full/f"])
     await rmdir(both.one, *EMPTY[:5])
     trips = count_round_trips(both.one, monkeypatch)
@@ -153,15 +150,6 @@ async def test_removing_old_checkpoints_leases_nothing_in_the_others(both: Scene
     assert not await leased(both, kept)
 
 
-async def test_a_file_in_a_directory_that_was_leased_ahead_is_not_written_back(both: Scene) -> None:
-    await make(both, both.one, ["top", *EMPTY])
-    with mock.patch.object(bulk_work, "BULK_FILES", 0):  # not even if the directory has seen bulk work
-        await rmdir(both.one, *EMPTY[:-1])
-        assert await leased(both, EMPTY[-1:])
-    await both.one.write(f"{EMPTY[-1]}/model", b"weights")
-    assert both.at_server(EMPTY[-1]) == [b"model"]
-
-
 async def test_a_directory_that_was_leased_ahead_is_not_removed_once_another_mount_has_filled_it(both: Scene) -> None:
     await make(both, both.two, ["top", *EMPTY])
     last = await both.two.ino(EMPTY[-1])
@@ -177,13 +165,12 @@ async def test_a_create_in_a_directory_that_an_absent_mount_has_removed_waits_an
     last = await both.two.ino(EMPTY[-1])
     await rmdir(both.one, *EMPTY[:-1])
     assert await leased(both, EMPTY[-1:])
-    table, session = both.harness.server.leader_state.leases, both.one.meta.session_id
-    async with both.away():
+    async with both.unlogged():
         await rmdir(both.one, EMPTY[-1])
+        await both.fail_over()
+        both.end_grace()
         creating = asyncio.ensure_future(answer(both.two.fs.io.create(last, b"lock", 0o644, 0, os.O_WRONLY | os.O_EXCL, USER)))
-        await until(lambda: table._recalls)
-        table._revoke(session, last)
-        await until(lambda: table.claims.blocking_s(session))
+        await until(lambda: both.harness.server.leader_state.leases.claims.blocking_s(both.one.meta.session_id))
         assert not creating.done()
     with pytest.raises(FsError, match="ENOENT"):
         await creating
