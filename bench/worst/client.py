@@ -11,6 +11,7 @@ import grpc
 from google.protobuf import message_factory
 
 from bench.programs import BenchError
+from keelfs.base.process_ids import machine_number
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protocol import releases, wire
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
@@ -42,7 +43,7 @@ class Session:
         self._frames: list[pb.ServerFrame] = []
         self._id = self.seq = 0
         self._socket.sendall(MAGIC)
-        self.send(attach=pb.Attach(protocol=PROTOCOL, client="bench", **attach))
+        self.send(attach=pb.Attach(protocol=PROTOCOL, client="bench", machine=machine_number(), **attach))
         self.attached = self._receive().attached
 
     def send(self, **frame: Any) -> None:

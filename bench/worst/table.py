@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from bench.programs import BenchError
 from bench.worst.client import CALLS, ino_of
 from bench.worst.inputs import CRED, QUOTA, TENANT, VOLUME, Inputs, largest_acl, long_name
 from keelfs.base.exit_codes import ExitCode
@@ -31,6 +32,7 @@ from keelfs.core.snapshots.catalog import slot_of
 from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.admin import summaries, trash_admin
+from keelfs.metaserver.lease import held_changes
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import load_certificates
@@ -156,6 +158,24 @@ def _acquire_lease(w: Inputs) -> Iterator[None]:
         holder.do("load_entries", allowed=errno.EAGAIN, ino=ino, name=name, entries_max=1 << 20, list_after=0)
         holder.do("reserve_headroom", allowed=errno.EAGAIN, owners=range(4))
         holder.do("rotate_lease", ino=ino)
+    holder.close()
+
+
+def _log_held(w: Inputs) -> Iterator[None]:
+    parent, count = w.directory(w.top), held_changes.CHANGES_MAX
+    holder = w.session(leases=True, acknowledges=True)
+    first = holder.do("allocate_ids", kind=ops.INODE_IDS, count=count).first_id
+    changes = []
+    for index in range(count):
+        mknod = pb.MkNod(parent=parent, name=long_name(index), mode=0o100644, ino=first + index)
+        change = pb.Request(mknod=mknod, at_ns=time.time_ns(), after=index, first_change=index + 1, last_change=index + 1)
+        changes.append(change.SerializeToString())
+    holder.do("acquire_lease", ino=parent, entries_max=1)
+    yield
+    for start in range(0, count, wire.REQUESTS_MAX):
+        holder.send(early=changes[start : start + wire.REQUESTS_MAX])
+    if not holder.do("log_held").last_change:
+        raise BenchError("the leader has held no change")
     holder.close()
 
 
@@ -525,6 +545,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows("create_snapshot list_snapshots measure_snapshot get_schedule", _snapshots),
     **_rows("list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     **_rows("acquire_lease load_entries reserve_headroom rotate_lease SetClaims", _acquire_lease),
+    "log_held": _log_held,
     "create_file": _create_file,
     "run": _run,
     **_rows("commit_slices Recharge", _commit_slices),

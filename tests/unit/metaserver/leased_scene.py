@@ -10,6 +10,7 @@ from typing import Any
 from keelfs.metaserver.lease import table as lease_table
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
+from tests.kit.waiting import until
 from tests.unit.metaserver.mount_peer import MountPeer
 
 
@@ -37,6 +38,22 @@ class Scene:
     @property
     def table(self) -> lease_table.LeaseTable:
         return self.harness.server.leader_state.leases
+
+    async def lose_holder_and_leader(self) -> None:
+        """Leave the holder's claims unsettled. `rival` becomes a new stream of its session."""
+        old = self.rival
+        await lose_with_leader(self.harness, self.holder)
+        self.rival = await mount(self.harness, leases=False, session=old.attached.session, secret=old.attached.secret)
+        self.rival.seq = old.seq
+        await self.rival.send(pb.ClientFrame())
+
+
+async def lose_with_leader(harness: Harness, holder: Mount) -> None:
+    """Break a leaseholder's stream, and replace the leader, which alone knows that no change is missing."""
+    server, before = harness.server, harness.server.leader_state
+    await holder.close()
+    harness.fail_over()
+    await until(lambda: server.leader_state not in (None, before))
 
 
 async def mount(harness: Harness, **attach: Any) -> Mount:

@@ -1,4 +1,4 @@
-"""Changes wait for a leaseholder that does not answer, also at a new leader (invariant L10)."""
+"""After a failover, changes wait for a leaseholder that does not answer (invariant L10)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.mirrored import equal, sites
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
+from tests.unit.metaserver.leased_scene import Mount, Scene, lose_with_leader, mount, scene
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ async def resume(harness: Harness, holder: Mount, monkeypatch: pytest.MonkeyPatc
 async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(
     held: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
     assert ino_of(await held.rival.lookup(b"a file", held.leased)) == held.below
     resumed = await resume(held.harness, held.holder, monkeypatch)
@@ -100,7 +100,7 @@ async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
 async def test_the_removal_of_a_tree_waits_until_a_holder_in_it_is_evicted(held: Scene) -> None:
     session = held.holder.attached.session
     await held.holder.mkdir(b"deep", held.other)
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     async with held.harness.admin_stub() as stub:
         removing = stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"other"))
         await until(lambda: held.table.claims.blocking_s(session))
@@ -113,7 +113,7 @@ async def test_the_removal_of_a_tree_waits_until_a_holder_in_it_is_evicted(held:
 async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
     held: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
     await resume(held.harness, held.holder, monkeypatch)
     sessions = held.harness.server.leader_state.sessions
@@ -128,7 +128,7 @@ async def test_the_next_leader_continues_the_time_for_which_a_holder_has_blocked
     monkeypatch.setattr("keelfs.metaserver.session.sessions.NOTE_S", 0.05)
     async with scene(tmp_path) as old:
         number, store = old.holder.attached.session, old.harness.server.store
-        await old.holder.close()
+        await old.lose_holder_and_leader()
         assert (await old.rival.create(b"lock", old.leased)).errno == errno.EINPROGRESS
         monkeypatch.setattr(old.table.claims, "blocking_s", lambda _: 119.9)
         await until(lambda: (record := reads.session(store, number)) and record.timers.blocking_ms)
@@ -141,14 +141,14 @@ async def test_the_next_leader_continues_the_time_for_which_a_holder_has_blocked
 
 
 async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> None:
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     assert not (await held.rival.change(create_snapshot=pb.CreateSnapshot(ino=held.leased, name=b"now"))).errno
     assert held.table.claims.of_session(held.holder.attached.session)
 
 
 async def test_a_blocked_change_does_not_stop_the_later_ones(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """While a change is blocked, the session cannot acknowledge the results of later changes."""
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     assert (await held.rival.create(b"lock", held.leased)).errno == errno.EINPROGRESS
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 0)
     await held.rival.mkdir(b"later", held.other, seq=2 * changes.RESULTS_MIN)
@@ -168,7 +168,7 @@ async def test_a_blocked_change_is_released_when_its_stream_closes(held: Scene) 
     """Otherwise a client could fill the leader's memory by reconnecting, and use up the share of its identity's
     other mounts.
     """
-    await held.holder.close()
+    await held.lose_holder_and_leader()
     blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
     session = held.harness.server.leader_state.sessions.get(held.rival.attached.session)
     lane = session.stream.lane
@@ -184,9 +184,10 @@ async def test_changes_from_a_mirror_wait_for_a_leaseholder_at_the_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with sites(tmp_path, "away") as (source, mirror):
-        holder, rival = await mount(source), await mount(mirror)
+        holder = await mount(source)
         leased, _ = await holder.mkdir(b"leased")
-        await holder.close()
+        await lose_with_leader(source, holder)
+        rival = await mount(mirror)
         blocked = await blocked_mkdir(source, rival, leased, holder)
         create = pb.Create(parent=leased, name=b"free", mode=0o644, exclusive=True)
         assert (await rival.change(create=create)).errno == errno.EINPROGRESS
