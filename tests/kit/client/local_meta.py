@@ -226,6 +226,11 @@ class LocalMeta:
         self.events.reset.emit("lost")
 
     def send_frame(self, frame: pb.ClientFrame) -> None:
+        early = [pb.Request.FromString(raw) for raw in frame.early]
+        if any(change.WhichOneof("op") in self.failures for change in early):
+            # Only a leader that does not hold a change can refuse it. So an earlier leader gives this early reply.
+            asyncio.get_running_loop().call_soon(self.router.early_reply, pb.ServerFrame(held=early[-1].last_change))
+            return
         self.leader.stream_handler.take(self._live, self._stream, frame.SerializeToString())
         asyncio.get_running_loop().call_soon(lambda: self.session.take(self.drain_queue()))
 

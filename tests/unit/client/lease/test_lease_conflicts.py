@@ -479,7 +479,9 @@ async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: S
 
     monkeypatch.setattr(leaseholder.meta.sender, "write_back", refuse_chmod)
     await write(leaseholder.fs, ino, fh, 0, MINE)
-    await chmod(leaseholder, "d/f", 0o600)
+    async with both.unlogged():
+        await chmod(leaseholder, "d/f", 0o600)
+        await both.fail_over()
     await until(lambda: journal.losses.replays)
     with pytest.raises(FsError):
         await close(leaseholder.fs, ino, fh)
@@ -589,13 +591,14 @@ async def test_a_large_copy_shares_the_source_slices_and_is_committed_before_it_
 @pytest.mark.full
 async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
     fs, ino = both.one.fs, await both.one.ino("d/f")
-    async with both.unlogged():
+    async with both.away():
         opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
         await write(fs, ino, opened.fh, 0, MINE * 200)
         await both.one.data.store()
         closing = asyncio.ensure_future(close(fs, ino, opened.fh))
-        async with after_expiry(both):
-            await both.two.write("d/f", THEIRS)
+        await both.expire_with_loss()
+        assert not closing.done()
+        await both.two.write("d/f", THEIRS)
     with pytest.raises(FsError, match="EIO"):
         await closing
 

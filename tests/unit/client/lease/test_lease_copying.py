@@ -54,6 +54,8 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         mounts.one.meta.router.held.return_all()
         await mounts.one.take("tree")
         await mounts.one.sync()
+        for path in DIRECTORIES:
+            await mounts.one.find(path)
         yield mounts
 
 
@@ -141,7 +143,7 @@ async def fill_cache(mount: Mount) -> None:
     for name in (*range(2 * CHANGES_MIN), "last"):
         await mount.write(f"cache/{name}", NEW)
     await mount.sync()
-    mount.meta.router.held.return_all()
+    mount.meta.router.held.hand_over([await mount.ino("cache")])
 
 
 async def copy(both: Scene, paths: list[str], tool: Callable[[Mount, str], Awaitable[None]] = rsync) -> None:
@@ -200,7 +202,8 @@ async def test_a_reader_on_another_mount_costs_a_copy_one_upload_for_each_look(b
     async with counting(both) as counts:
         for directory in DIRECTORIES[2:]:
             await copy(both, paths := [path for path in REST if path.startswith(directory)])
-            assert {(await both.two.find(path)).fields.size for path in paths} == {len(NEW)}
+            places = [await both.one.place(path) for path in paths]  # a lookup in `tree` would recall that lease too
+            assert {(await answer(both.two.fs.names.lookup(*place, USER))).fields.size for place in places} == {len(NEW)}
     assert counts == {"acquire_lease": LEASES, "run": LEASES, "uploads": LEASES}
 
 
@@ -227,7 +230,7 @@ async def test_a_crash_loses_no_file_that_tar_has_removed_and_written_again(both
     with process(TOOL):
         await both.one.unlink(REST[1])
         await both.one.sync()
-        for number in range(CHANGES_MIN * is_linked):  # the removal has ended the lease
+        for number in range(2 * CHANGES_MIN * is_linked):  # the removal has ended the lease
             await both.one.write(f"{DIRECTORIES[2]}/other{number}")
         assert await both.one.holds(DIRECTORIES[2])
         await both.one.write(REST[1], NEW)

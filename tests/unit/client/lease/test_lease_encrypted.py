@@ -34,6 +34,8 @@ from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Store
 
+pytestmark = pytest.mark.usefixtures("long_hold")
+
 KEYS: Final = KeySource(text=b"1" * 64)
 DATA: Final = marked(10_000)
 

@@ -18,7 +18,7 @@ from keelfs.client.blocks import fair_shares
 from keelfs.client.lease import batcher, packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.core import keys, reads
+from keelfs.core import keys
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.objects.object_store import ObjectStoreFull
 from tests.kit.client.kernel_calls import answer, close, write
@@ -29,6 +29,7 @@ from tests.unit.client.lease_scene import Scene, scene
 pytestmark = pytest.mark.usefixtures("long_hold")
 
 DATA: Final = bytes(range(256)) * 40
+LARGEST: Final = (DATA * 7)[: packer.FILE_BYTES_MAX]
 
 
 @pytest.fixture
@@ -90,8 +91,8 @@ async def test_reading_a_second_file_of_a_pack_fetches_the_whole_pack(both: Scen
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", ["written", "committed before the close", "copied"])
-async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, case: str) -> None:
-    """This lets the file survive a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
+async def test_a_large_file_survives_its_mount_when_its_close_has_returned(both: Scene, case: str) -> None:
+    """The pack of an earlier small file holds the journal back."""
     fs, large = both.one.fs, DATA * 200
     await both.one.write("d/source", large)
     await both.one.write("d/small", DATA)
@@ -106,7 +107,16 @@ async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, 
         await both.one.data.store()
     assert (b"large" in both.at_server("d")) == (case == "copied")
     await close(fs, attr.ino, opened.fh)
-    assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
+    async with both.away():
+        await both.expire()
+        assert await both.two.read("d/large") == large
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+async def test_only_a_file_above_the_limit_is_stored_before_its_close_returns(both: Scene, excess: int) -> None:
+    await both.one.write("d/first", b"x")  # waits for slice numbers
+    await both.one.write("d/f", LARGEST + bytes(excess))
+    assert both.store.puts == excess
 
 
 async def test_utimens_of_a_packed_file_is_merged_into_its_commit(both: Scene) -> None:
@@ -154,11 +164,11 @@ async def test_a_stalled_store_does_not_stall_a_recall(both: Scene, monkeypatch:
 
 async def test_closed_files_survive_a_full_store_and_the_next_close_reports_it(both: Scene) -> None:
     both.store.fail_puts += [ObjectStoreFull("full")] * 2
-    await both.one.write("d/f", DATA * 100)
+    await both.one.write("d/f", LARGEST)
     await both.one.sync()
     with pytest.raises(FsError, match="ENOSPC"):
         await both.one.write("d/g", DATA)
-    assert await both.two.read("d/f") == DATA * 100
+    assert await both.two.read("d/f") == LARGEST
 
 
 async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,21 +186,21 @@ async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypa
 @pytest.mark.full
 async def test_writers_block_when_too_much_data_awaits_upload(both: Scene) -> None:
     async def write_much() -> None:
-        for n in range(20):
-            await both.one.write(f"d/{n}", DATA * 100)
+        for n in range(160):
+            await both.one.write(f"d/{n}", LARGEST)
 
     both.store.open.clear()
     writing = asyncio.ensure_future(write_much())
     await until(lambda: both.one.meta.router.journal.packer.is_behind)
     await both.two.write("later")
-    assert await both.one.find("d/10") is None
+    assert await both.one.find("d/140") is None
     both.store.open.set()
     await writing
 
 
 @pytest.mark.full
 async def test_memory_for_packing_small_files_is_bounded_by_the_buffer_size(tmp_path: Path) -> None:
-    buffer_bytes, files = 16 << 20, {f"d/{n}": DATA[n:] * 20 for n in range(50)}
+    buffer_bytes, files = 16 << 20, {f"d/{n}": LARGEST[n:] for n in range(100)}
     async with scene(tmp_path, buffer_bytes=buffer_bytes) as both:
         router, unstored = both.one.meta.router, []
         router.on_change = lambda *change: unstored.append(router.journal.packer.unstored_bytes)

@@ -142,6 +142,7 @@ async def test_a_file_opened_under_a_lease_stays_readable_after_unlink(both: Sce
 
 @pytest.mark.full
 @pytest.mark.parametrize("leaves_by", ["recall", "unlink"])
+@pytest.mark.usefixtures("long_hold")
 async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
     both: Scene, leaves_by: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +240,7 @@ async def test_the_oldest_leases_are_returned_to_save_memory(both: Scene, monkey
 
 @pytest.mark.full
 @pytest.mark.parametrize("meanwhile", ["reconnect", "signal"])
+@pytest.mark.usefixtures("long_hold")
 async def test_a_lock_request_waiting_for_a_recall_is_not_treated_as_granted(both: Scene, meanwhile: str) -> None:
     """Regression: LockWait and CancelLock overtook the request and did not find it queued, so two mounts held the lock."""
     await both.one.take("d")
@@ -264,6 +266,7 @@ async def test_a_lock_request_waiting_for_a_recall_is_not_treated_as_granted(bot
 
 @pytest.mark.full
 @pytest.mark.parametrize("leased", [False, True])
+@pytest.mark.usefixtures("long_hold")
 async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Scene, leased: bool) -> None:
     """Regression: after a failover, a ctime that a request had set by the mount's clock looked like another mount's change."""
     if leased:
