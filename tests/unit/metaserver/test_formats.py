@@ -132,18 +132,28 @@ async def test_a_cluster_with_the_newest_format_grants_leases_that_old_mounts_ac
         assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease.format == formats.LEASED
 
 
+async def test_leases_begin_with_the_format_that_numbers_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "NEWEST", formats.NUMBERED - 1)
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer(leases=True, acknowledges=True)
+        assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"before"))).HasField("lease")
+        monkeypatch.setattr(formats, "NEWEST", formats.NUMBERED)
+        await finalize(harness)
+        assert (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"after"))).HasField("lease")
+
+
 async def test_finalize_recalls_the_leases_of_the_old_format(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(formats, "NEWEST", OLD)
+    old, new = formats.NEWEST, formats.NEWEST + 1
     async with serving(tmp_path) as harness:
         peer = await harness.peer(leases=True, acknowledges=True)
         lease = (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).lease
-        assert lease.format == OLD
-        monkeypatch.setattr(formats, "NEWEST", NEW)
+        assert lease.format == old
+        monkeypatch.setattr(formats, "NEWEST", new)
         finalizing = asyncio.ensure_future(finalize(harness))
         await peer.until(lambda: any(note.HasField("recall") for note in peer.notes))
-        assert formats.of_state(harness.server.store) == OLD
+        assert formats.of_state(harness.server.store) == old
         await peer.send(recalls.reply([recalls.EVERYTHING]))
-        assert await finalizing == f"{OLD} to {NEW}"
+        assert await finalizing == f"{old} to {new}"
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,12 @@ USER = pb.Cred(uid=0, gid=0)
 
 async def test_only_a_client_that_asks_for_leases_gets_one(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
-        for attach, expected in [({}, True), ({"leases": False}, False), ({"acknowledges": False}, False)]:
+        for attach, expected in [
+            ({}, True),
+            ({"leases": False}, False),
+            ({"acknowledges": False}, False),
+            ({"machine": 0}, False),
+        ]:
             peer = await mount(harness, **attach)
             _, leased = await peer.mkdir(b"d%d" % peer.attached.session)
             assert leased == expected, attach
@@ -401,11 +406,12 @@ async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: 
         assert not len(harness.server.leader_state.leases)
 
 
-async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
+async def test_a_file_that_a_claimant_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
     open_files, attached = held.harness.server.leader_state.tables.open_files, held.holder.attached
     await held.holder.send(pb.ClientFrame(released=[held.below]))
     await until(lambda: not open_files.held(held.below))
-    await held.holder.close()
+    await held.lose_holder_and_leader()
+    open_files = held.harness.server.leader_state.tables.open_files
     removing = asyncio.create_task(held.rival.unlink(b"a file", held.leased))
     await until(lambda: held.table.claims.blocking_s(attached.session))
     resumed = await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])

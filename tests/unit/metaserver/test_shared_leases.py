@@ -164,7 +164,7 @@ async def test_a_new_leader_waits_for_the_old_leaders_leases_to_expire(tmp_path,
         for step_s, is_awaited in ((LEASE_S - 1, True), (1, False)):
             clock.now_s += step_s
             await state.sessions.sweep()
-            state.leases.revoke_overdue()
+            state.leases.revoke_overdue(lambda session: True)
             assert bool(state.leases.grace(disconnected.volume_id)) == is_awaited
 
 

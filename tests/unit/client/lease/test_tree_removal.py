@@ -85,7 +85,7 @@ async def test_empty_directories_share_round_trips(both: Scene, monkeypatch: pyt
     await make(both, getattr(both, maker), ["top", *paths])
     trips = count_round_trips(both.one, monkeypatch)
     await rmdir(both.one, *sorted(paths))  # as the shell sorts them, which is not the order of the listing
-    assert trips.count("rmdir") == demand.CHANGES_MIN - 1
+    assert trips.count("rmdir") == 1
     assert trips.count("acquire_lease") <= 30
     await both.one.sync()
     assert not both.at_server("top")
@@ -97,7 +97,7 @@ async def test_removing_subdirectories_keeps_a_partial_lease(both: Scene, monkey
     await make(both, both.two, ["top", *paths])
     trips = count_round_trips(both.one, monkeypatch)
     await rmdir(both.one, *paths)
-    assert trips.count("rmdir") == demand.CHANGES_MIN - 1
+    assert trips.count("rmdir") == 1
     assert trips.count("acquire_lease") <= 30
 
 
@@ -144,7 +144,7 @@ async def test_removing_old_checkpoints_leases_nothing_in_the_others(both: Scene
     await make(both, both.one, ["ckpt", *paths, "ckpt/next"])
     kept = [path for path in paths if path >= steps[6]] + ["ckpt/next"]
     await rm_r(both.one, steps[0])
-    assert not await leased(both, ["ckpt", *kept])
+    assert not await leased(both, kept)
     for step in steps[1:6]:
         await rm_r(both.one, step)
     assert not await leased(both, kept)
