@@ -107,6 +107,12 @@ class Session:
         item = ops.Item(self.id, self.seq, max(self.seq - 3, 0), wire.decode_change(request)[0], incomplete=incomplete)
         return self._log.append(item, request, self.volume, refusal)
 
+    def log_held(self, number: int, **fields: Any) -> ops.Result:
+        """Log a change under a lease as the leader does, in place of the mount."""
+        request = meta_pb2.Request(at_ns=self._log.wall_ns, first_change=number, last_change=number, **fields)
+        raw = request.SerializeToString()
+        return self._log.append(ops.Item(self.id, 0, 0, wire.decode_change(raw)[0]), raw, self.volume)
+
     def mkdir(self, name: bytes, parent: int = 0) -> int:
         return self.send(mkdir={"parent": parent or self.root, "name": name, "mode": 0o777}).inode.ino
 

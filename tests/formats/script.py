@@ -178,6 +178,8 @@ def _journal(log: Recorder, mount: Session) -> None:
 
     mount.send(**packed(0))
     mount.send(run={"steps": [packed(1), packed(2)]}, at_ns=log.wall_ns, after=mount.seq)
+    mount.send(mkdir={"parent": top, "name": b"batched", "ino": top + 4}, at_ns=log.wall_ns, first_change=7, last_change=7)
+    mount.log_held(9, mkdir={"parent": top, "name": b"held", "ino": top + 5}, after=7)
     mount.write(top + 1, 5000, at_ns=log.wall_ns, late=True)
     copies = [{"slice": pack, "off": 5000, "len": 5000}]
     mount.send(repack={"slice": mount.new_slice(), "size": 5000, "copies": copies, "inodes": [top + 2], "chunks": [0]})

@@ -32,6 +32,7 @@ _HEADS = {
     kinds.LOCK: kinds.LOCK_HEAD,
     kinds.WAIT: kinds.WAIT_HEAD,
     kinds.CONDITION: kinds.CONDITION_HEAD,
+    kinds.CONFIRMED: kinds.CONFIRMED_HEAD,
 }
 _NOTES = {
     "attributes": ATTR,
@@ -77,5 +78,5 @@ def read() -> dict[str, Any]:
     assert kinds.JUNCTION_NOTE + (9).to_bytes(8) in notes.inherited  # a successor removes the note by this name
     tree = TreeNotes(notes)
     assert (tree.moves, tree.homes) == ({7: "other"}, {("other", 3): 6})
-    heads = {f"kind {kind}": repr(head.unpack(by_kind[kind].head)) for kind, head in _HEADS.items()}
+    heads = {f"kind {kind}": repr(head.unpack(by_kind[kind].head)) for kind, head in _HEADS.items() if kind in by_kind}
     return heads | {name: repr(value.unpack_from(notes.inherited[name.encode()])) for name, value in _NOTES.items()}

@@ -52,6 +52,7 @@ LIMIT: Final = 64 << 20
 FLAGGED: Final = {"immutable": IMMUTABLE, "append-only": APPEND}
 FAR_S: Final = 200_000_000_000  # some 6,000 years
 ROOT: Final = User(0, 0)
+_DOOMED: Final = itertools.count(1)
 _SNAPSHOTS: Final = ((".", "outer"), ("versioned", "inner"))
 
 
@@ -77,6 +78,25 @@ def leases(place: Place) -> Check:
         assert (place.there / "new" / "written").read_bytes() == b"new"
         shutil.rmtree(place.there / "new")
         assert not new.exists()
+
+    return check
+
+
+def early_replies(place: Place) -> Check:
+    """A third mount dies just after it has closed files under a lease. They are all there."""
+    cluster, name = place.stage.cluster, f"doomed-{next(_DOOMED)}"
+    folder = cluster.mount(name) / place.stage.directory / place.name / "orphaned"
+    folder.mkdir()
+    contents = {str(size): os.urandom(size) for size in (100_000, 0, 100, 9000, 60_000)}
+    for file, data in contents.items():
+        (folder / "next").write_bytes(data)
+        (folder / "next").rename(folder / file)
+    cluster.kill_mount(name)
+    cluster.evict(name)  # so that nobody waits for its lease
+
+    def check(place: Place) -> None:
+        for top in (place.here, place.there):
+            assert {path.name: path.read_bytes() for path in (top / "orphaned").iterdir()} == contents
 
     return check
 
@@ -107,7 +127,7 @@ def runs(place: Place) -> Check:
 
 
 def copies_over_a_tree(place: Place) -> Check:
-    """One process replaces the files in existing directories, which earns their leases."""
+    """A program replaces the files in existing directories, which earns their leases."""
     bursts.make_tree(place.here / "tree", 6)
 
     def check(place: Place) -> None:
@@ -972,6 +992,7 @@ def assert_quota_refuses_growth(place: Place, path: Path) -> None:
 
 FEATURES: Final[tuple[Feature, ...]] = (
     leases,
+    early_replies,
     runs,
     copies_over_a_tree,
     removed_trees,

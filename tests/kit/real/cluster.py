@@ -224,6 +224,11 @@ class Cluster:
                 add_groups(client, self.groups)
         self.keelfs("format", self.url, "--store", self.store, "--trash-days", 0, *format_options)
 
+    def separate_machines(self) -> None:
+        """Make each node claim to be on a machine of its own, which has the node's name. Call this before `start`."""
+        for name, process in self.nodes.items():
+            process.env["KEELFS_MACHINE"] = name
+
     def confine(self) -> None:
         """Make `url` a subdirectory of the volume, for which mounts that are like a pod's have a token."""
 
@@ -327,16 +332,19 @@ class Cluster:
         """The path at which `start_mounted` mounts the volume."""
         return self.home / "mnt"
 
-    def mount(self, name: str, *options: object, url: str = "", traits: Trait | None = None) -> Path:
+    def mount(self, name: str, *options: object, url: str = "", traits: Trait | None = None, machine: str = "") -> Path:
         """Start a mount at home/NAME, and return its path.
 
         `url` selects another volume, or another route to this one. By default, the seed chooses the `traits`.
+        `machine` names the machine that it claims to be on; see `separate_machines`.
         """
         path = self.home / name
         path.mkdir(exist_ok=True)
         words = ["mount", url or self.url, path, "--cache-dir", f"{path}.cache", *options]
         process = Process(words, self.home / f"{name}.log", env=self.env)
         process.network = self.client_network
+        if machine:
+            process.env["KEELFS_MACHINE"] = machine
         process.prefix, process.patch = self.mount_prefix, self.mount_patch
         self._give_traits(process, name, self._usual_traits(name, url, process.arguments) if traits is None else traits)
         process.start()
@@ -410,6 +418,11 @@ class Cluster:
                 if f":{self.home / mount} (" in session.client and session.connected
             ]
         return sessions[0].proxy if sessions else None
+
+    def evict(self, mount: str) -> None:
+        """End the session of a mount at once."""
+        [session] = [session for session in self.status()["sessions"] if f":{self.home / mount} (" in session["client"]]
+        self.keelfs("client", "evict", self.url, session["id"])
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""

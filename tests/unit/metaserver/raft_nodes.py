@@ -68,8 +68,8 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def grown_cluster(root: Path, names=("n1", "n2", "n3"), **config):
-    """A cluster that began as a single node with a volume and a file in it."""
+async def grown_cluster(root: Path, names=("n1", "n2", "n3"), machines=(), **config):
+    """A cluster that began as a single node with a volume and a file in it. By default, its nodes share this machine."""
     async with serving(root / "n1", **config) as single:
         peer = await single.peer()
         assert not (await peer.create(b"old")).errno
@@ -77,6 +77,8 @@ async def grown_cluster(root: Path, names=("n1", "n2", "n3"), **config):
     make_ca(certs)
     make_client(certs, "admin")
     nodes = [Node(root, certs, name, **config) for name in names]
+    for node, machine in zip(nodes, machines, strict=False):
+        node.config["machine"] = machine
     try:
         first = nodes[0]
         found_cluster(RealDisk(), str(first.data), first.member)

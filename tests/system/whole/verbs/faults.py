@@ -13,6 +13,7 @@ from tests.kit.real.held_mounts import children
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import Step
+from tests.system.whole.verbs import files
 from tests.system.whole.world import GROUPS, HELD, PLAIN
 
 #: The pauses range from shorter than an election to longer than a lease.
@@ -107,12 +108,13 @@ def pause_idle_mount(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=1)
 def kill_mount(step: Step) -> None:
-    """Sync, kill and restart the mount without takeover. The new process reuses its disk cache."""
+    """Kill and restart the mount without takeover, just after it has closed files. The new process reuses its disk cache."""
     world = step.world
     step.log(PLAIN)
-    world.sync([PLAIN])
+    world.sync([PLAIN])  # a leader may have died just before, and only the death of both may lose changes
     world.close_files(step.model.open_on(PLAIN))
     world.submounts[PLAIN].check()
+    files.burst(Step(world, step.rng.getrandbits(32), step.number, PLAIN, step.log, step.is_disturbed))
     world.submounts.pop(PLAIN).close()
     world.cluster.kill_mount(PLAIN)
     world.mount(PLAIN)

@@ -230,7 +230,7 @@ def make_tree(step: Step) -> None:
 
 @verb(Kind.FILES, weight=6)
 def copy_over_tree(step: Step) -> None:
-    """Replace the files of a tree. In the runs in which leases come and go, this earns leases that serve only one process."""
+    """Replace the files of a tree. This earns the leases of existing directories."""
     top = step.pick(step.model.below(step.areas, lambda entry: entry.name.startswith("tree")))
     step.call(bursts.copy_over, top, step.data(step.rng.randint(1, step.pick(SIZES[:3]))))
 

@@ -20,6 +20,7 @@ from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import invariants
 from keelfs.core.model import SPILL_MAX
+from keelfs.metaserver.lease import held_changes
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource
@@ -126,6 +127,20 @@ async def test_a_spill_is_encrypted_and_the_compactor_reads_it(site: Site) -> No
     assert await reader.read("d/largest") == marked(SPILL_MAX)
     chunk_map = await MetaSliceService(reader.meta).read_with_owners(await reader.ino("d/f"), 0)
     assert await reader.data.compactor().read(chunk_map.extents[0]._replace(off=7, length=99), chunk_map) == DATA[7:106]
+
+
+async def test_the_leader_holds_only_encrypted_data_and_logs_it_for_a_dead_mount(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(held_changes, "HOLD_S", 3600)
+    leaseholder, reader = await site.holder(), await site.mount()
+    files = {f"d/{size}": marked(size) for size in (100, 10_000, packer.FILE_BYTES_MAX)}
+    for path, data in files.items():
+        await leaseholder.write(path, data)
+    held = site.source.server.leader_state.leasing.held
+    raw = b"".join(change.raw for change in held._journals[leaseholder.meta.session_id].changes)
+    assert len(raw) > packer.FILE_BYTES_MAX
+    assert MARKER not in raw
+    await held.logged(leaseholder.meta.session_id)
+    assert {path: await reader.read(path) for path in files} == files
 
 
 async def test_packs_and_spills_use_a_rotated_key_that_readers_load_on_demand(site: Site) -> None:
