@@ -45,7 +45,7 @@ class Options(TypedDict, total=False):
     consistency: Literal["local", "session", "strong"]
     prefer_node: str
     prefetch: bool
-    leases: bool  # take exclusive leases: changes return before they are durable
+    leases: bool  # take exclusive leases: changes return when the leader has them in memory
     tls_ca: str | os.PathLike[str]
     tls_cert: str | os.PathLike[str]
     tls_key: str | os.PathLike[str]
