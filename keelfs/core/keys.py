@@ -122,7 +122,8 @@ TABLE: Final = (
         SESSION_ACKED,
         "what a session has acknowledged",
         "session u64",
-        "acked seq u64, volume u32, dormant u32, last seq of its journal u64, its last version that was not late u64",
+        "acked seq u64, volume u32, dormant u32, its journal's last seq u64, last version that was not late u64, "
+        "optional last change u64",
     ),
     KeyKind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
     KeyKind(INODE_ALLOCATION, "inode numbers allocated to a session", "session u64", "pairs of first and last, u64 each"),

@@ -91,7 +91,7 @@ class Peer:
         await self.write(frame.SerializeToString())
 
     async def send_requests(self, *requests: meta_pb2.Request, **frame: Any) -> None:
-        """Send requests in one frame, without waiting for their answers. Each mkdir asks for a lease, as in bulk work."""
+        """Send requests in one frame, without waiting for their answers. Each mkdir asks for a lease, as a mount's does."""
         for request in requests:
             if request.HasField("mkdir") and not request.at_ns:
                 request.mkdir.claims = True

@@ -49,7 +49,7 @@ class Intruder:
     async def ask(self, message: Any, **fields: Any) -> pb.Response:
         """Send one request and return its response. Raises EOFError if the stream closes first.
 
-        A mkdir asks for a lease, as in bulk work.
+        A mkdir asks for a lease, as a mount's does.
         """
         kind, number = KINDS[message.DESCRIPTOR.name], next(self.numbers)
         request = pb.Request(**{"id": number, "seq": number * (kind in wire.CHANGES), kind: message} | fields)

@@ -265,7 +265,7 @@ async def test_a_directory_that_one_mount_changes_is_exact(shared: Shared, monke
 
 
 async def test_a_mount_that_goes_on_alone_is_not_told_that_it_has_company(shared: Shared) -> None:
-    """That would keep its bulk work from earning a lease."""
+    """That would keep its work from earning a lease."""
     await shared.lag()
     notes: list[pb.Notification] = []
     await shared.add(shared.writer)
