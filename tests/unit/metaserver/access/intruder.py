@@ -9,6 +9,7 @@ import ssl
 from collections.abc import AsyncIterator
 from typing import Any
 
+from keelfs.base.process_ids import machine_number
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import PROTOCOL
@@ -83,7 +84,7 @@ async def intrude(site: Site, name: str, **attach: Any) -> AsyncIterator[Intrude
     try:
         intruder = Intruder(reader, writer)
         writer.write(b"KEELFS1\n")
-        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": PROTOCOL} | attach))
+        intruder.send(attach=pb.Attach(**{"volume": "vol", "protocol": PROTOCOL, "machine": machine_number()} | attach))
         await reader.readexactly(8)
         intruder.attached = (await intruder.receive()).attached
         yield intruder

@@ -134,7 +134,7 @@ async def test_the_changelog_and_the_status_name_the_identity(w):
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", ["Admin.RemoveTree", "Admin.SetQuota"])
-async def test_a_call_waiting_for_a_leaseholder_fails_when_its_grant_is_revoked(w, monkeypatch, method):
+async def test_a_call_waiting_for_a_leaseholder_fails_when_its_grant_is_revoked(w, method):
     """Regression: a tenant could block its own `RemoveTree` with a lease.
 
     Revoking its grant closed the blocking session, which let the removal proceed.
@@ -143,7 +143,7 @@ async def test_a_call_waiting_for_a_leaseholder_fails_when_its_grant_is_revoked(
     assert (await holder.change(mkdir=pb.MkDir(parent=w.inos[b"own/sub"], name=b"leased"))).lease.ino
     leases, place = w.site.server.leader_state.leases, {"volume": "vol", "path": b"own/sub"}
     if method == "Admin.RemoveTree":
-        monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.1)
+        leases.revoke_incomplete(holder.attached.session)  # as when a held change is refused
         call = asyncio.create_task(w.bob(method, **place))
         await until(lambda: leases.claims.blocking_s(holder.attached.session))
     else:
