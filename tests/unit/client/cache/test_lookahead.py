@@ -186,6 +186,7 @@ async def test_a_chunk_prefetched_by_a_lookup_is_valid_until_the_file_changes(
     assert is_changed or counts == {"lookup": 1}
 
 
+@pytest.mark.usefixtures("long_hold")
 async def test_a_lookup_overtaken_by_a_leased_write_returns_no_stale_contents(both: Scene, monkeypatch) -> None:
     mount = both.one
     await mount.mkdir("own")
@@ -196,7 +197,10 @@ async def test_a_lookup_overtaken_by_a_leased_write_returns_no_stale_contents(bo
     with monkeypatch.context() as patch:  # as if the file had joined the local state only after the request
         patch.setattr(mount.meta.router, "_read_locally", lambda *_: None)
         pending = mount.meta.read(request)
-    await mount.write("own/f", b"newer")
+    with monkeypatch.context() as patch:  # the request is slower than the early replies
+        patch.setattr(mount.meta.session, "next_frame", lambda due: None)
+        await mount.write("own/f", b"newer")
+    mount.meta.sender.flush()
     response = await pending
     assert Attr(response.attr).fields.size == len(b"newer")
     assert b"old" not in response.first_chunk
