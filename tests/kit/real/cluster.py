@@ -422,7 +422,7 @@ class Cluster:
     def evict(self, mount: str) -> None:
         """End the session of a mount at once."""
         [session] = [session for session in self.status()["sessions"] if f":{self.home / mount} (" in session["client"]]
-        self.keelfs("client", "evict", self.url, session["id"])
+        self.keelfs("client", "evict", self.url, session["session"])
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""

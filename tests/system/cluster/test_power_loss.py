@@ -75,6 +75,8 @@ def site(module_home: Path, moto: int) -> Iterator[tuple[Cluster, Gate, Path]]:
         Cluster(module_home, 3, store=bucket.url, env=bucket.env) as cluster,
     ):
         cluster.separate_machines()
+        for node in cluster.nodes.values():
+            node.env.update(bucket.env)  # for the backups
         cluster.start("--durability", "async")
         yield cluster, gate, new_mount(cluster)[1]
         cluster.keelfs("fsck", cluster.url)
