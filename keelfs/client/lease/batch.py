@@ -134,9 +134,9 @@ class Batch:
         if file is None or file.is_final or file.commit is not None or len(commit.slices) != 1:
             return False
         piece = commit.slices[0]
-        # Uploaded slices count against the inline limit too, which keeps large files out of the batch.
-        inline_bytes = self._inline_bytes + (0 if commit.spills else piece.size)
-        if piece.chunk or piece.pos or not piece.slice or inline_bytes > INLINE_MAX:
+        inline_bytes = self._inline_bytes + (0 if commit.spills else len(piece.data) + len(piece.digests))
+        # A large file stays out of the batch. Its `close` then waits for the log, which adds little to its upload.
+        if piece.chunk or piece.pos or not piece.slice or max(inline_bytes, piece.size) > INLINE_MAX:
             return False
         if commit.reserved_bytes:
             # A run names a single quota pool, so it cannot include reservations from a second pool.

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from keelfs.base.errors import FsError
-from keelfs.client.lease import packer
+from keelfs.client.lease import batcher, packer
 from keelfs.core import keys
 from keelfs.metaserver.lease import held_changes
 from keelfs.metaserver.lease.held_changes import HeldChanges
@@ -167,6 +167,15 @@ async def test_a_larger_file_is_stored_before_its_close_returns(both):
     assert await stays_pending(larger)
     both.store.open.set()
     await larger  # although the pack before it has no timer
+
+
+async def test_larger_files_share_an_entry_of_the_log(both, monkeypatch):
+    for name in ("GROW_S", "AGE_MAX_S", "WRITE_BACK_S"):
+        monkeypatch.setattr(batcher, name, 3600)
+    for n in range(10):
+        await both.one.write(f"d/{n}", FILES[f"d/{256 << 10}"])
+    assert both.at_server("d") == []
+    assert len(both.one.meta.router.journal.batcher.batch.files) == 10
 
 
 async def test_files_survive_a_store_that_hangs_and_their_pack_leaves_no_object(both, monkeypatch):
