@@ -52,7 +52,7 @@ class Batcher:
     ) -> None:
         """Create a batcher for a journal.
 
-        `reached` is Journal.reached, which returns a future for the answers up to a version. `ship` passes the ready part of
+        `reached` sends changes, and returns a future for the answers up to a version. `ship` passes the ready part of
         the journal's queue to the session.
         """
         self.batch: Batch | None = None

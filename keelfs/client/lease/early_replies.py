@@ -35,7 +35,7 @@ class EarlyReplies:
         self._loop = asyncio.get_running_loop()
         self._last = 0
         self._unsent: list[bytes] = []
-        self._waiters: deque[tuple[int, Callable[[], None]]] = deque()  # ascending
+        self._waiters: deque[tuple[int, Callable[[], object]]] = deque()  # ascending
         self._callers: dict[int, Outcome] = {}  # by the number of their change
 
     def send(self, number: int, change: bytes) -> None:
@@ -64,7 +64,7 @@ class EarlyReplies:
         while self._waiters and self._waiters[0][0] <= number:
             self._waiters.popleft()[1]()
 
-    def when_confirmed(self, last: int, then: Callable[[], None]) -> None:
+    def when_confirmed(self, last: int, then: Callable[[], object]) -> None:
         """Call `then` when each change up to the unconfirmed `last` is confirmed or withdrawn."""
         assert last > self.confirmed
         self._waiters.append((max(last, self._waiters[-1][0]) if self._waiters else last, then))

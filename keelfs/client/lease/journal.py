@@ -164,7 +164,7 @@ class Journal:
         # Called with a change that the replay does not send. Its outcome is as in early_replies.Outcome.
         self.on_skipped: Callable[[pb.Request, FsError | None], None] = lambda request, outcome: None
         self.early = EarlyReplies(link.sender)
-        self.batcher = Batcher(link, self.reached, self._ship_queue)
+        self.batcher = Batcher(link, self._reached_once_confirmed, self._ship_queue)
         self.packer: Packer | None = None
         self.losses = Losses()
         self.last = 0
@@ -612,6 +612,18 @@ class Journal:
         future = self._loop.create_future()
         self.when_answered(last, partial(_finish, future))
         self._push(last)
+        return future
+
+    def _reached_once_confirmed(self, last: int) -> asyncio.Future[None] | None:
+        """Like `reached`, but send the changes only after their early replies.
+
+        The batcher counts on other threads to close their new files while the log works. They cannot before they get the files.
+        """
+        if self.is_confirmed(last):
+            return self.reached(last)
+        future = self._loop.create_future()
+        self.when_answered(last, partial(_finish, future))
+        self.early.when_confirmed(last, partial(self._loop.call_soon, self._push, last))
         return future
 
     def after(self, last: int, send: Callable[[], _Answer]) -> _Answer:
