@@ -317,6 +317,26 @@ def returns_too_early() -> None:
     patch(RequestSender, write_back=lambda sender, request: asyncio.ensure_future(write_back_late(sender, request)))
 
 
+def answers_before_leader() -> None:
+    """A mount answers a change under a lease before the leader has it, and sends it only with its batch."""
+    from keelfs.client.lease.early_replies import EarlyReplies
+
+    def send(early: Any, number: int, change: bytes) -> None:
+        asyncio.get_running_loop().call_soon(early.replied, number)
+
+    patch(EarlyReplies, send=send)
+
+
+def drops_held_changes() -> None:
+    """A leader gives early replies, but never logs the changes of a mount that has died."""
+    from keelfs.metaserver.lease.held_changes import HeldChanges
+
+    def logged(held: Any, session: int) -> None:
+        held._journals.pop(session, None)
+
+    patch(HeldChanges, logged=logged)
+
+
 def ignores_recalls() -> None:
     """A mount acknowledges a recall, but keeps using its exclusive lease."""
     from keelfs.client.lease.held_directories import HeldDirectories
@@ -447,6 +467,8 @@ _ALL: Final = (
     Defect("reaps-on-arrival", SERVER, "unlinked", "move", reaps_on_arrival),
     Defect("archives-late", SERVER, "restores", "lose-cluster", archives_late),
     Defect("renames-without-flush", SERVER, "checkpoints", "client-power", renames_without_flush, seconds=180.0),
+    Defect("drops-held-changes", SERVER, "crash-order", "kill-client", drops_held_changes),
+    Defect("answers-before-leader", MOUNT, "checkpoints", "client-power", answers_before_leader, seconds=120.0),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),

@@ -4,12 +4,13 @@
     look    value: paths; result: [every path that is there, {path: entry or null} for each path in value]
 
 Changes must not be refused, because each is valid after its predecessors. A read (`look`) must show the state after one of the
-changes, and reads must be monotonic. With `coherent`, a read must show the latest state. Otherwise it must include everything
-up to the last `sync`. `put` creates, writes and closes a file: once it completes, the file is whole or absent, but never empty.
+changes, and reads must be monotonic. It must include every change that has returned (invariant L14). `put` creates, writes and
+closes a file: once it completes, the file is whole or absent, but never empty.
 
-There is one unavoidable exception. An exclusive leaseholder's unsynced changes arrive late if it is unreachable for longer than
-its lease (kept.py checks that none is lost). So with `coherent`, checking of a directory stops when a mount uses it while
-another mount, whose changes are still unobserved, is unreachable. The exception never applies to a mount that only reads.
+The only exception is a change that is *at risk*: its leader has lost office before it had to log the change. If the mount then
+dies, the change is lost with all later ones, unless a `sync` has followed. With `coherent`, mounts are expected to survive, but
+the change arrives late if its mount is unreachable for longer than its lease (kept.py checks that none is lost). So checking of
+a directory stops when a mount uses it while another mount, whose change is at risk and still unobserved, is unreachable.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import bisect
 import itertools
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from jepsen.checkers.verdict import Violation
@@ -26,6 +27,8 @@ from jepsen.history import FAIL, OK, Operation
 
 LOOK: Final = "look"
 SYNC: Final = "sync"
+OLD_STATE: Final = "no mount shows an old state"
+KEPT: Final = "what is left is a prefix, with all that has returned"
 #: A call that waits for a lease to expire takes longer than this, since the last renewal was at most 1 s before the fault.
 WAITED_S: Final = 3.5
 #: A mount whose lease expires completes no call for longer than this.
@@ -111,19 +114,23 @@ def _truncated(text: tuple[tuple[str, int], ...], size: int) -> Iterator[tuple[s
     yield "\0", size
 
 
-def check(operations: Iterable[Operation], *, coherent: bool) -> list[Violation]:
+def check(
+    operations: Iterable[Operation], *, coherent: bool, is_at_risk: Callable[[Operation], bool] = lambda _: False
+) -> list[Violation]:
     """Return the first violation in each directory. `operations` must be in invocation order."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     operations = list(operations)
     for operation in operations:
         if operation.kind != FAIL or _is_refused(operation):
             by_key[operation.key].append(operation)
-    outages = _Outages(operations)
-    return [
-        violation
-        for key, history in by_key.items()
-        for violation in _check_directory(key, outages.checkable_prefix(history) if coherent else history, coherent)
-    ]
+    outages = _Outages(operations, is_at_risk)
+    violations: list[Violation] = []
+    for key, history in by_key.items():
+        if coherent:
+            violations += _check_directory(key, outages.checkable_prefix(history), OLD_STATE, lambda _: False)
+        else:
+            violations += _check_directory(key, history, KEPT, is_at_risk)
+    return violations
 
 
 def _is_refused(operation: Operation) -> bool:
@@ -134,7 +141,8 @@ def _is_refused(operation: Operation) -> bool:
 class _Outages:
     """Infers from a history when a mount was unreachable for longer than its lease."""
 
-    def __init__(self, operations: list[Operation]) -> None:
+    def __init__(self, operations: list[Operation], is_at_risk: Callable[[Operation], bool]) -> None:
+        self._is_at_risk = is_at_risk
         self._waits = [
             operation
             for operation in operations
@@ -148,7 +156,7 @@ class _Outages:
 
     def checkable_prefix(self, history: list[Operation]) -> Iterator[Operation]:
         """Yield one directory's operations, stopping before the first that may miss an unreachable mount's changes."""
-        unseen: dict[int, float] = {}  # by mount: when its last change completed, unless another mount has read since
+        unseen: dict[int, float] = {}  # by mount: when its last change at risk completed, unless another mount has read since
         for operation in history:
             others = {client: since for client, since in unseen.items() if client != operation.client}
             if any(self._was_away(client, since, operation.returned) for client, since in others.items()):
@@ -156,7 +164,7 @@ class _Outages:
             yield operation
             if operation.op == LOOK:
                 unseen = {client: since for client, since in unseen.items() if client not in others}
-            elif operation.kind == OK:
+            elif operation.kind == OK and self._is_at_risk(operation):
                 unseen[operation.client] = operation.returned
 
     def _was_away(self, client: int, since: float, until: float) -> bool:
@@ -167,7 +175,7 @@ class _Outages:
         return any(wait.called < end and start < wait.returned for start, end in silences for wait in self._waits)
 
 
-def _check_directory(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[Violation]:
+def _check_directory(key: str, history: Iterable[Operation], law: str, may_be_lost: Callable[[Operation], bool]) -> Iterator[Violation]:
     """Yield the first violation in one directory's history, if there is one."""
     states: list[Tree] = [{}]
     # A read may show any state from this index on.
@@ -181,13 +189,12 @@ def _check_directory(key: str, history: Iterable[Operation], coherent: bool) -> 
             steps = after(states[-1], operation.op, operation.value)
             states += steps[-1:] if operation.op == "put" and operation.kind == OK else steps
             last = operation
-            if operation.kind == OK and (coherent or operation.op == SYNC):
+            if operation.kind == OK and (operation.op == SYNC or not may_be_lost(operation)):
                 oldest = len(states) - 1
         if operation.op != LOOK or operation.kind != OK:
             continue
         differences = [difference(state, *operation.result) for state in states[oldest:]]
         if "" not in differences:
-            law = "no mount shows an old state" if coherent else "what is left is a prefix, with all that was synced"
             yield Violation(law, f"{key}: {differences[-1]}", tuple(filter(None, (last, operation))))
             return
         oldest += differences.index("")

@@ -104,7 +104,7 @@ def test_an_unknown_defect_name_is_a_usage_error_in_the_simulator() -> None:
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_a_read_that_misses_a_created_directory_is_a_violation() -> None:
-    programs = Programs(MagicMock(world=MagicMock(now=0.0)))
+    programs = Programs(MagicMock(world=MagicMock(now=0.0), may_have_lost=lambda *_: False))
     author = MagicMock(number=0, call=AsyncMock(return_value=None))
     reader = MagicMock(number=1, call=AsyncMock(side_effect=OSError(errno.ENOENT, "")))
     await programs._ask(author, 0, "mkdir", "d", [""], None)

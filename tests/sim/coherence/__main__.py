@@ -15,14 +15,15 @@ def main() -> int:
     clocks.install()
     from tests.sim.coherence.defects import DEFECTS
     from tests.sim.coherence.faults import BY_NAME
-    from tests.sim.coherence.run import Plan, run_seed
+    from tests.sim.coherence.run import SINGLE_FAILURE, Plan, run_seed
 
     parser = argparse.ArgumentParser(prog="python -m tests.sim.coherence", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the seed of the first run")
     parser.add_argument("--count", type=int, default=60, help="the number of runs")
     parser.add_argument("--seconds", type=float, default=60.0, help="for how long new faults begin in each run")
     parser.add_argument("--mounts", type=int, help="default: 3 to 8, by the seed")
-    parser.add_argument("--fault", action="append", default=[], choices=BY_NAME, help="begin with this fault; may be repeated")
+    faults = [*BY_NAME, SINGLE_FAILURE]
+    parser.add_argument("--fault", action="append", default=[], choices=faults, help="begin with this fault; may be repeated")
     parser.add_argument("--defect", choices=DEFECTS, metavar="NAME", help=f"plant one of: {', '.join(DEFECTS)}")
     parser.add_argument("-v", "--verbose", action="store_true", help="print every event")
     options = parser.parse_args()

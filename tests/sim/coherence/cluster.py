@@ -11,15 +11,18 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Coroutine
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 
+from jepsen.history import Operation
 from keelfs.api import async_file, client, lent, runner
 from keelfs.base.chance import CHANCE
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.base.workers import Workers
+from keelfs.client.data.uploader import Uploader
 from keelfs.client.operations import Caller
+from keelfs.client.session import dialer
 from keelfs.core import invariants
 from keelfs.core.cluster import formats
 from keelfs.metaserver import server
@@ -39,6 +42,7 @@ from tests.kit.servers.faulty_disk import FaultyDisk, InlineHousekeeper
 from tests.kit.servers.fixed_policy import FixedPolicy
 from tests.sim.coherence.hosts import Host, Network, pause, stable_hash
 from tests.sim.coherence.mounts import CALLER, Mount
+from tests.sim.coherence.offices import Offices
 from tests.sim.world import Violation, World
 
 SESSION_TTL_S = 10.0
@@ -56,6 +60,15 @@ class _Ports:
     async def start(self) -> ServedAddresses:
         asyncio.get_running_loop().ports[_CLIENT] = self._listener._admit
         return ServedAddresses(self._config.listen, self._config.admin)
+
+
+async def _upload_slowly(uploader: Uploader, request, *arguments):
+    network = asyncio.get_running_loop().network
+    while math.isinf(network.upload_s):
+        await pause(0.1)
+    if network.upload_s:
+        await pause(network.rng.uniform(0.3, 1) * network.upload_s)
+    return await request(uploader, *arguments)
 
 
 def make_process_deterministic(world: World) -> None:
@@ -82,6 +95,9 @@ def make_process_deterministic(world: World) -> None:
     )
     runner.runner = client.runner = async_file.runner = lent.runner = lambda: on_host
     client.Client.caller = lambda _: Caller(CALLER.get(), CALLER.get(), 1, True, ())
+
+    dialer.machine_number = lambda: asyncio.get_running_loop().machine
+    Uploader._request = partialmethod(_upload_slowly, Uploader._request)
 
     rng, seed = world.rng("system"), random.Random.seed
     os.urandom = random._urandom = rng.randbytes
@@ -133,6 +149,7 @@ class Node:
             True,
             member.name,
             peer_listen=member.peer,
+            machine=self.host.machine,
             statistics=False,
             changelog_bytes=0,
             session_ttl_s=SESSION_TTL_S,
@@ -144,24 +161,35 @@ class Node:
 
     def _replication(self, config: ServerConfig, state) -> ClusterReplicator:
         options = ClusterOptions(
-            self.name, config.peer_listen, None, raft_log=RaftLogOptions(_WAL), state_format=formats.NEWEST
+            self.name,
+            config.peer_listen,
+            None,
+            raft_log=RaftLogOptions(_WAL),
+            state_format=formats.NEWEST,
+            machine=config.machine,
         )
         self.raft = ClusterReplicator(self.directory, state, options, disk=self.disk, policy=FixedPolicy(inline=True))
         return self.raft
 
 
 class Cluster:
-    """Nodes with one volume, and mounts that are spread over them round-robin. Workloads run on a host without faults."""
+    """Nodes with one volume, and mounts that are spread over them round-robin. Workloads run on a host without faults.
 
-    def __init__(self, world: World, home: Path, nodes: int, mounts: int) -> None:
+    The first `colocated` mounts run on the machines of nodes.
+    """
+
+    def __init__(self, world: World, home: Path, nodes: int, mounts: int, colocated: int = 0) -> None:
+        self._colocated = colocated
         self.world, self.network = world, Network(world)
         self.programs = Host(self.network, "programs")
         self.is_working = True  # the workloads stop when this becomes False
         self.last_writer: Mount | None = None  # this mount probably has unsent changes
         self.settled_s = 0.0  # the time by which all live mounts are connected and all dead ones have expired
         self.healed_s = -math.inf  # when the last fault ended
+        self.single_failures: list[tuple[float, float]] = []  # the periods in which only one machine has failed
         self.counts = Counter[str]()  # for the report
         self.nodes = [Node(self.network, home, f"n{number}") for number in range(1, nodes + 1)]
+        self.offices = Offices(world, self.nodes)
         first, *others = self.nodes
         first.disk.make_directory(first.directory)
         found_cluster(first.disk, first.directory, first.member, options=_WAL)
@@ -182,15 +210,38 @@ class Cluster:
 
     def _start_mount(self, slot: int) -> Mount:
         addresses = [f"{node.name}:{_CLIENT}" for node in self.nodes]
-        host, url = Host(self.network, f"client{slot}"), f"keel://{','.join(addresses)}/vol"
+        machine = self.nodes[slot].name if slot < self._colocated else ""
+        host, url = Host(self.network, f"client{slot}", machine), f"keel://{','.join(addresses)}/vol"
         self._all_mounts.append(Mount(host, len(self._all_mounts), url, addresses[slot % len(addresses)]))
         return self._all_mounts[-1]
 
-    def replace_mount(self, mount: Mount) -> None:
+    def replace_mount(self, mount: Mount, *, silently: bool = False) -> None:
         """Kill a mount, and start a new one on its machine."""
-        mount.kill()
+        mount.kill(silently=silently)
         slot = self.mounts.index(mount)
         self.mounts[slot] = self._start_mount(slot)
+
+    def lose_power(self, machine: int, rng: random.Random) -> None:
+        """Kill the node and the mount on a machine."""
+        for node in self.nodes:
+            if node.host.machine == machine:
+                node.kill(power_loss=rng)
+        for mount in self.mounts:
+            if mount.host.machine == machine:
+                self.replace_mount(mount, silently=True)
+
+    def is_single_failure(self, from_s: float, until_s: float) -> bool:
+        return any(begin_s <= from_s and until_s <= end_s for begin_s, end_s in self.single_failures)
+
+    def is_at_risk(self, change: Operation) -> bool:
+        """Whether the leader may have lost a change that has returned, so that only its mount still had it."""
+        return self.offices.is_at_risk(change.called, change.returned)
+
+    def may_have_lost(self, mount: Mount, change: Operation, number: int) -> bool:
+        """Whether invariant L14 excuses the loss of a change. `number` is the mount's `last_change` when it returned."""
+        if not mount.host.is_dead or mount.has_written_back(number) or self.is_single_failure(mount.died_s, mount.died_s):
+            return False
+        return self.is_at_risk(change)
 
     def other_mount(self, mount: Mount, rng: random.Random) -> Mount:
         return rng.choice([other for other in self.mounts if other is not mount])

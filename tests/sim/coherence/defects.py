@@ -19,6 +19,8 @@ from keelfs.core.inode import acl, acl_store
 from keelfs.core.space import quotas
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.metaserver.lease import table
+from keelfs.metaserver.lease.losses import Losses
+from keelfs.metaserver.lease.machines import Machines
 from keelfs.metaserver.serving import queries
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.quota_reservations import Reservations
@@ -103,6 +105,21 @@ def forgets_claims() -> None:
     patch(table, claims=SimpleNamespace(of_session=lambda *_: ()))
 
 
+def leases_anywhere() -> None:
+    """A mount gets exclusive leases on the leader's machine."""
+    patch(Machines, is_safe=lambda *_: True)
+
+
+def keeps_claims() -> None:
+    """The claims of a revoked lease last until its session ends."""
+    patch(table.LeaseTable, settle_revoked=lambda *_: None)
+
+
+def hides_losses() -> None:
+    """A session that ends before it has written back leaves no record."""
+    patch(Losses, _record=lambda *_: asyncio.sleep(0))
+
+
 def leaks_acls() -> None:
     """A stored ACL is never released. No client can notice that."""
     patch(acl_store, release=lambda *_: None)
@@ -139,6 +156,7 @@ _OWN = (
     *(shows_changes_early, keeps_unwatched_attributes, keeps_busy_times),
     *(keeps_permissions, misses_new_acls, inherits_only_modes),
     *(ignores_limits, charges_half, recalls_no_reservations, keeps_dead_reservations),
+    *(leases_anywhere, keeps_claims, hides_losses),
     *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, forgets_claims, leaks_acls, diverges),
 )
 OWN = {defect.__name__.replace("_", "-"): defect for defect in _OWN}

@@ -1,29 +1,46 @@
-"""A mount that dies loses only its newest, unsynced changes. One that survives loses nothing, however long it was away."""
+"""Invariant L14: the death of one machine loses no change that has returned, and others wait for about one lease period.
+
+A mount that dies while its leader loses office may lose its newest changes, and that is reported. A mount that survives loses
+nothing, however long it was away.
+"""
 
 from __future__ import annotations
+
+import asyncio
+import contextlib
 
 from jepsen.checkers import trees
 from jepsen.history import INFO, OK, Operation
 from jepsen.workloads.trees import Program
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.core import lost_changes, reads
+from keelfs.protos.lease_times import LEASE_S
 from tests.sim.coherence.cluster import Cluster
 from tests.sim.coherence.hosts import pause
 from tests.sim.coherence.mounts import Killed, Mount
 from tests.sim.coherence.workload import Place
 from tests.sim.world import Violation
 
+#: A lease period, and an election if the machine had the leader. A session lasts longer.
+WAIT_MAX_S = LEASE_S + 3
 _CHANGES = 30  # in one directory
+_WRITERS = 2
 
 
 class Durability:
-    """Writes in bursts into directories that no other mount reads until the end of the run, so that they stay leased."""
+    """Writes in bursts into directories that no other mount uses while their author lives, so that they stay leased."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._rng = cluster, cluster.world.rng("durability")
         self._authors: dict[str, Mount] = {}  # by directory
         self._history: list[Operation] = []
+        self._numbers: dict[int, int] = {}  # by the id of a change that has returned: its mount's `last_change` then
+        self._inherited: set[Mount] = set()
 
     async def work(self) -> None:
+        await asyncio.gather(self._inherit_all(), *(self._write() for _ in range(_WRITERS)))
+
+    async def _write(self) -> None:
         while self._cluster.is_working:
             directory = f"durable{len(self._authors)}"
             self._authors[directory] = self._rng.choice(self._cluster.mounts)
@@ -40,7 +57,7 @@ class Durability:
                 program.count += 1
                 program.tree = trees.after(program.tree, op, value)[-1]
                 await self._change(directory, op, value)
-            if rng.random() < 0.5:
+            if rng.random() < 0.3:
                 await self._change(directory, trees.SYNC, [""])
             self._cluster.last_writer = self._authors[directory]
             await pause(rng.uniform(0, 1))
@@ -52,19 +69,58 @@ class Durability:
             await (mount.sync() if op == trees.SYNC else mount.call(Place(directory, is_shared=False).change, op, *value))
             kind = OK
         finally:
-            self._history.append(Operation(mount.number, 0, op, directory, value, None, kind, called_s, world.now))
-            world.trace(str(self._history[-1]))
+            self._history.append(change := Operation(mount.number, 0, op, directory, value, None, kind, called_s, world.now))
+            world.trace(str(change))
+        self._numbers[id(change)] = mount.last_change
+
+    async def _inherit_all(self) -> None:
+        """Change the newest directory of each mount that dies."""
+        heirs = []
+        while self._cluster.is_working:
+            await pause(0.1)
+            for author, directory in {author: directory for directory, author in self._authors.items()}.items():
+                if author.host.is_dead and author not in self._inherited:
+                    self._inherited.add(author)
+                    heirs.append(asyncio.ensure_future(self._inherit(author, directory)))
+                    heirs[-1].add_done_callback(asyncio.Task.result)
+        await asyncio.gather(*heirs)
+
+    async def _inherit(self, author: Mount, directory: str) -> None:
+        cluster = self._cluster
+        heir = self._rng.choice([mount for mount in cluster.mounts if mount.attaching.done()] or cluster.mounts)
+        with contextlib.suppress(Killed, FileNotFoundError):
+            await heir.call(AsyncVolume.utime, directory, (1, 1))
+        if cluster.is_single_failure(author.died_s, author.died_s + WAIT_MAX_S):
+            cluster.counts["inherited directories"] += 1
+            if (waited_s := cluster.world.now - author.died_s) > WAIT_MAX_S:
+                raise Violation(
+                    f"L14: others wait for one lease period at most: client {heir.number} has waited {waited_s:.1f} s "
+                    f"for {directory} of client {author.number}"
+                )
 
     async def check(self) -> None:
         """Read every directory through another mount, once the cluster has settled."""
         for directory, author in self._authors.items():
-            if not author.host.is_dead:
-                await self._change(directory, trees.SYNC, [""])
             reader = self._cluster.other_mount(author, self._rng)
             contents, now = await reader.call(_read_tree, directory), self._cluster.world.now
-            self._history.append(Operation(reader.number, 0, trees.LOOK, directory, [], contents, OK, now, now))
-        if violations := trees.check(self._history, coherent=False):
-            raise Violation(str(violations[0]))
+            history = [change for change in self._history if change.key == directory]
+            history.append(Operation(reader.number, 0, trees.LOOK, directory, [], contents, OK, now, now))
+            if violations := trees.check(history, coherent=False, is_at_risk=self._may_be_lost):
+                raise Violation(f"L14: {violations[0]}")
+            if trees.check(history, coherent=False):
+                self._cluster.counts["reported losses"] += 1
+                await self._require_report(author, reader, directory, contents[0])
+
+    def _may_be_lost(self, change: Operation) -> bool:
+        return self._cluster.may_have_lost(self._authors[change.key], change, self._numbers[id(change)])
+
+    async def _require_report(self, author: Mount, reader: Mount, directory: str, names: list[str]) -> None:
+        paths = [f"{directory}/{name}" for name in names] or ["/"]
+        inodes = {(await reader.call(AsyncVolume.stat, path)).st_ino for path in paths}
+        store = next(node for node in self._cluster.nodes if node.leads).server.store
+        volume = reads.getattr(store, min(inodes)).volume
+        if inodes.isdisjoint(lost_changes.directories(store, volume, author.session)):
+            raise Violation(f"L14: a loss is reported: no record names {directory} of client {author.number}")
 
 
 async def _read_tree(volume: AsyncVolume, directory: str) -> list:

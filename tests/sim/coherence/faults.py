@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from random import Random
 
 from keelfs.protos.lease_times import CLOCK_RATE_MAX, LEASE_S
@@ -17,6 +18,10 @@ from tests.sim.coherence.mounts import Mount
 
 def _all_addresses(cluster: Cluster) -> list[str]:
     return [node.name for node in cluster.nodes] + [host.address for host in cluster.hosts]
+
+
+def _leader(cluster: Cluster) -> Node | None:
+    return next((node for node in cluster.nodes if node.leads), None)
 
 
 def _cut(cluster: Cluster, name: str, others: list[str], rng: Random) -> str:
@@ -34,7 +39,7 @@ def kill(cluster: Cluster, node: Node, rng: Random) -> str:
 def lose_power(cluster: Cluster, node: Node, rng: Random) -> str:
     nodes = rng.sample(cluster.nodes, rng.randint(1, len(cluster.nodes)))
     for victim in nodes:
-        victim.kill(power_loss=rng)
+        cluster.lose_power(victim.host.machine, rng)
     return " ".join(victim.name for victim in nodes)
 
 
@@ -56,8 +61,9 @@ def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 
 
 def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
-    """Cut a mount off for longer than a lease period, but less than a session's time to live. `node` may be killed too."""
-    address, network = rng.choice(cluster.mounts).host.address, cluster.network
+    """Cut a mount off for longer than a lease period, but less than a session's time to live. The leader may be killed too."""
+    address, network = _next_writer(cluster, rng).host.address, cluster.network
+    node = _leader(cluster) or node
     cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
     network.cuts |= cuts
     if kills := rng.random() < 0.5:
@@ -114,6 +120,34 @@ def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
     return mount.host.address
 
 
+def lose_machine(cluster: Cluster, node: Node, rng: Random) -> str:
+    """The machine of a mount loses power, with its node if it has one."""
+    host = _next_writer(cluster, rng).host
+    cluster.lose_power(host.machine, rng)
+    return host.address
+
+
+def lose_mount_and_leader(cluster: Cluster, node: Node, rng: Random) -> str:
+    """The double failure, unless the leader has the time to log what it holds."""
+    description, leader = lose_machine(cluster, node, rng), _leader(cluster) or node
+    cluster.world.run_until(cluster.world.now + rng.choice((0, 0, rng.uniform(0, 3))))
+    return f"{description}, {rng.choice((kill, kill, cut_node, hand_over))(cluster, leader, rng)}"
+
+
+def cut_mount_with_leader(cluster: Cluster, node: Node, rng: Random) -> str:
+    """Leave a mount and the leader on the same side of a partition."""
+    side = [_next_writer(cluster, rng).host.address, (_leader(cluster) or node).name]
+    others = [address for address in _all_addresses(cluster) if address not in side]
+    cluster.network.cuts |= {*itertools.product(side, others), *itertools.product(others, side)}
+    return " ".join(side)
+
+
+def slow_store(cluster: Cluster, node: Node, rng: Random) -> str:
+    """Uploads end at about the time at which the leader logs by itself, or later, or not at all."""
+    cluster.network.upload_s = rng.choice((1.2, 1.2, 2.0, math.inf))
+    return f"up to {cluster.network.upload_s} s"
+
+
 def mount_outage(cluster: Cluster, node: Node, rng: Random) -> str:
     host = _next_writer(cluster, rng).host
     if rng.random() < 0.5:
@@ -127,7 +161,7 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
     for victim in rng.sample(nodes, rng.randint(len(nodes) // 2 + 1, len(nodes))):
         action = rng.choice(("killed", "frozen", "cut off"))
         if action == "killed":
-            victim.kill(power_loss=rng)
+            cluster.lose_power(victim.host.machine, rng)
         elif action == "frozen":
             victim.host.freeze(True)
         else:
@@ -139,13 +173,14 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
 #: These faults last longer than a session's time to live, as does any fault that starts together with them.
 OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
-FAULTS += (kill_mount, outlast_lease, *OUTAGES)
+FAULTS += (kill_mount, outlast_lease, *OUTAGES, lose_machine, lose_mount_and_leader, cut_mount_with_leader, slow_store, slow_store)
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 
 def heal(cluster: Cluster) -> None:
     cluster.network.cuts.clear()
     cluster.network.delays_s.clear()
+    cluster.network.upload_s = 0.0
     for node in cluster.nodes:
         if node.host.is_dead:
             node.start()

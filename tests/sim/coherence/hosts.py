@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import zlib
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -50,6 +51,7 @@ class Network:
         self.hosts: dict[str, Host] = {}  # by address: the latest process there
         self.cuts: set[tuple[str, str]] = set()
         self.delays_s: dict[tuple[str, str], float] = {}
+        self.upload_s = 0.0  # the longest time that the store takes for an upload; it hangs while this is infinite
 
     def carry(self, source: str, target: str, arrive: Callable[[], None]) -> None:
         def attempt() -> None:
@@ -62,10 +64,14 @@ class Network:
 
 
 class Host(asyncio.BaseEventLoop):
-    """One process, with its own clock. Work for a thread pool runs on the loop instead, after a short delay."""
+    """One process, with its own clock. Work for a thread pool runs on the loop instead, after a short delay.
 
-    def __init__(self, network: Network, address: str) -> None:
+    It has a machine of its own, unless `machine` is the address of another host.
+    """
+
+    def __init__(self, network: Network, address: str, machine: str = "") -> None:
         super().__init__()
+        self.machine = zlib.crc32((machine or address).encode())
         self.network, self.world, self.address = network, network.world, address
         self.is_dead = self.is_frozen = False
         self.ports: dict[int, Callable[[End], object]] = {}  # the accept callback of each listening port
@@ -78,9 +84,12 @@ class Host(asyncio.BaseEventLoop):
 
     # --- faults ---
 
-    def kill(self) -> None:
+    def kill(self, *, silently: bool = False) -> None:
+        """With `silently`, no peer learns of it, as after a power loss."""
         self.is_dead = True
         self.ports.clear()
+        for end in self.ends if silently else ():
+            end.vanish()
         self.reset_connections()
 
     def freeze(self, is_frozen: bool) -> None:
@@ -215,6 +224,10 @@ class End(asyncio.Transport):
             self._host.call_soon(self._protocol.connection_lost, error)
 
     close = abort = finish
+
+    def vanish(self) -> None:
+        self._sent.clear()
+        self._is_closed = True
 
     def write(self, data) -> None:
         if data:

@@ -1,4 +1,4 @@
-"""Two mounts compete for lock files. Both may get the same lock only if the leaseholder has lost its session."""
+"""Two mounts compete for lock files. Both may get the same lock only if the leaseholder has lost its session and its leader."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import itertools
 from random import Random
 
+from jepsen.history import OK, Operation
 from keelfs.api.async_volume import AsyncVolume
 from tests.sim.coherence.cluster import Cluster
 from tests.sim.coherence.hosts import pause
@@ -59,12 +60,19 @@ class LockNames:
         expiries = holder.expiries
         await pause(rng.uniform(0, 3))
         rival = self._cluster.other_mount(holder, rng)
+        cluster, called_s = self._cluster, self._cluster.world.now
         if not await holder.call(_take, directory, kind, "holder"):
             raise Violation(f"a free lock can be taken: {kind} in {directory}")
-        holder.has_rival = True
+        take, number = Operation(holder.number, 0, kind, directory, [], None, OK, called_s, cluster.world.now), holder.last_change
+        cluster.last_writer, holder.has_rival = holder, True
+        await pause(rng.choice((0, 0.02)))
         has_two_owners = await rival.call(_take, directory, kind, "rival")
-        await holder.call(AsyncVolume.mkdir, f"{directory}/back")  # the holder learns whether it has expired
-        if has_two_owners and holder.expiries == expiries:
+        try:
+            await holder.call(AsyncVolume.mkdir, f"{directory}/back")  # the holder learns whether it has expired
+            is_excused = holder.expiries != expiries and cluster.is_at_risk(take)
+        except Killed:
+            is_excused = cluster.may_have_lost(holder, take, number)
+        if has_two_owners and not is_excused:
             raise Violation(f"a name has one owner: {kind} in {directory}, on clients {holder.number} and {rival.number}")
         holder.may_conflict |= has_two_owners
         holder.has_rival = False

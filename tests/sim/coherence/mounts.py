@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import math
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
@@ -32,11 +33,24 @@ class Mount:
         self.may_conflict = False  # it has changed files that another mount has changed too
         self.has_rival = False  # another mount is trying to take its lock
         self.expiries = 0  # how often its session has expired
+        self.died_s = math.inf
         self._calls: dict[asyncio.Task, asyncio.Future] = {}
 
     @property
     def is_proxied(self) -> bool:
         return self.volume._connection.current.meta.dialer.is_proxied
+
+    @property
+    def session(self) -> int:
+        return self.volume._connection.current.meta.session_id
+
+    @property
+    def last_change(self) -> int:
+        """The number of the newest change under a lease."""
+        return self.volume._connection.current.meta.router.journal.last
+
+    def has_written_back(self, number: int) -> bool:
+        return self.volume._connection.current.meta.router.journal.has_answers(number)
 
     async def _attach(self) -> None:
         while True:
@@ -76,7 +90,8 @@ class Mount:
                     raise
                 await pause(0.1)
 
-    def kill(self) -> None:
-        self.host.kill()
+    def kill(self, *, silently: bool = False) -> None:
+        self.died_s = self.host.world.now
+        self.host.kill(silently=silently)
         for completion in self._calls.values():
             completion.set_exception(Killed())

@@ -16,12 +16,13 @@ from typing import NamedTuple
 
 from jepsen.defects import patch
 from keelfs.client.session import placement
+from keelfs.protos.lease_times import LEASE_S
 from tests.sim.coherence import faults
 from tests.sim.coherence.acls import Acls
 from tests.sim.coherence.busy_times import BusyTimes
 from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, make_process_deterministic
 from tests.sim.coherence.defects import DEFECTS
-from tests.sim.coherence.durability import Durability
+from tests.sim.coherence.durability import WAIT_MAX_S, Durability
 from tests.sim.coherence.job import Job
 from tests.sim.coherence.lock_names import LockNames
 from tests.sim.coherence.quotas import Quotas
@@ -30,6 +31,7 @@ from tests.sim.world import Violation, World
 
 #: A new leader gives a session at most a full time to live. The rest is for its election, and for a slow sweep of the sessions.
 _SETTLING_S = SESSION_TTL_S + 5
+SINGLE_FAILURE = "single_failure"  # in `Plan.first_faults`
 
 
 class Plan(NamedTuple):
@@ -78,7 +80,8 @@ def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
 def _run(world: World, home: Path, plan: Plan) -> str:
     rng = world.rng("faults")
     nodes = rng.choice((3, 3, 3, 5))
-    cluster = Cluster(world, home, nodes, mounts=plan.mounts or nodes + rng.randint(0, 3))
+    mounts = plan.mounts or nodes + rng.randint(0, 3)
+    cluster = Cluster(world, home, nodes, mounts, colocated=nodes if world.seed % 4 in (1, 2) else 0)
     programs, durability, quotas = Programs(cluster), Durability(cluster), Quotas(cluster)
     workloads = (programs, durability, quotas, Acls(cluster), Job(cluster), LockNames(cluster), BusyTimes(cluster))
     tasks = [cluster.programs.create_task(workload.work()) for workload in workloads]
@@ -109,11 +112,34 @@ def _inject_faults(cluster: Cluster, plan: Plan, rng: Random) -> None:
     ends_s = world.now + plan.seconds
     world.run_until(world.now + 2)
     for name in plan.first_faults:
-        _inject_and_heal(cluster, [faults.BY_NAME[name]], rng)
+        if name == SINGLE_FAILURE:
+            _fail_one_machine(cluster, rng)
+        else:
+            _inject_and_heal(cluster, [faults.BY_NAME[name]], rng)
         world.run_until(world.now + 2)
     while world.now + 1 < ends_s:
-        _inject_and_heal(cluster, rng.sample(faults.FAULTS, rng.randint(1, 3)), rng)
+        if rng.random() < 0.2:
+            _fail_one_machine(cluster, rng)
+        else:
+            _inject_and_heal(cluster, rng.sample(faults.FAULTS, rng.randint(1, 3)), rng)
         world.run_until(world.now + rng.uniform(0.5, 8))
+
+
+def _fail_one_machine(cluster: Cluster, rng: Random) -> None:
+    """Let a mount or its machine die in a cluster that has recovered from all else. Nothing excuses a loss or a long wait."""
+    world = cluster.world
+    world.run_until(max(world.now, cluster.healed_s + LEASE_S + 3))
+    cluster.settled_s = cluster.healed_s = math.inf
+    began_s = world.now
+    cluster.single_failures.append((began_s, math.inf))
+    for fault in (faults.slow_store,) * (rng.random() < 0.3) + (rng.choice((faults.lose_machine, faults.kill_mount)),):
+        world.trace(f"fault: only {fault.__name__} {fault(cluster, cluster.nodes[0], rng)}")
+        world.run_until(world.now + rng.uniform(0, 1))
+    world.run_until(world.now + WAIT_MAX_S + 0.5)
+    world.trace("fault: all mended")
+    faults.heal(cluster)
+    cluster.single_failures[-1], cluster.healed_s = (began_s, world.now), world.now
+    cluster.counts["single failures"] += 1
 
 
 def _inject_and_heal(cluster: Cluster, chosen_faults: list, rng: Random) -> None:

@@ -8,6 +8,7 @@ import errno
 import itertools
 import random
 import stat
+from collections import defaultdict
 from operator import attrgetter
 from typing import Any
 
@@ -95,13 +96,14 @@ class Programs:
         self.history: list[Operation] = []
         self._cluster, self._world = cluster, cluster.world
         self._authors: dict[str, set[Mount]] = {}  # by place
+        self._changes: dict[str, list[tuple[Mount, Operation, int]]] = defaultdict(list)  # the arguments of `may_have_lost`
 
     async def work(self) -> None:
         await asyncio.gather(*(self._work(process) for process in range(_PROGRAMS)))
 
     def check(self) -> None:
         history = sorted(self.history, key=attrgetter("called"))
-        if violations := trees.check(history, coherent=True):
+        if violations := trees.check(history, coherent=True, is_at_risk=self._cluster.is_at_risk):
             raise Violation(str(violations[0]))
         if errors := [operation for operation in history if operation.kind == FAIL and operation.result not in REFUSALS]:
             raise Violation(f"no error reaches a program: {errors[0]} {errors[0].result}")
@@ -149,10 +151,12 @@ class Programs:
             if op == trees.LOOK and result in REFUSALS:
                 # The checker skips failed reads, so record this one as a listing with an impossible name.
                 kind, result = OK, [[result], {}]
-        if (kind == OK or result in REFUSALS) and any(author.host.is_dead for author in self._authors.get(key, ())):
+        if (kind == OK or result in REFUSALS) and any(self._cluster.may_have_lost(*change) for change in self._changes[key]):
             self._record_duration(mount, process, key, called_s)
-            raise Killed  # a dead author's unsynced changes may be lost; durability.py checks that case
+            raise Killed  # durability.py checks what a double failure leaves
         self.history.append(Operation(mount.number, process, op, key, value, result, kind, called_s, self._world.now))
+        if kind == OK and op != trees.LOOK:
+            self._changes[key].append((mount, self.history[-1], mount.last_change))
         self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
         self._cluster.counts.update({"operations": 1, "through proxies": int(kind == OK and mount.is_proxied)})
         return kind == OK
