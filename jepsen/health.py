@@ -59,6 +59,7 @@ _CLIENT, _MEMBER = r"client\d", r"^\w+"
 EXPECTED: Final = {
     **_rows("kill_follower kill_leader kill_majority restart_leader freeze_leader freeze_follower", Expected("node-silent")),
     **_rows("lose_power_of_one lose_power_of_majority flip_log flip_state", Expected("node-silent")),
+    **_rows("kill_client_and_leader lose_rank_and_leader", Expected("node-silent")),
     **_rows("move_and_kill_source move_and_kill_target", Expected("node-silent")),
     **_rows("kill_all lose_power_of_all lose_cluster", Expected("no-answer")),
     **_rows("cut_leader cut_leader_with_client cut_follower one_way", Expected("node-disconnected", r"^n\d")),

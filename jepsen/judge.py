@@ -13,11 +13,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from jepsen.checkers.elections import ELECTION
 from jepsen.checkers.verdict import Undecided, Violation
 from jepsen.faults.raft_groups import MOVE
-from jepsen.history import FAIL, OK, History
+from jepsen.history import FAIL, NEMESIS, OK, History, Operation
 from jepsen.nemeses import NEMESES
-from jepsen.workloads import VOLUMES, WORKLOADS, junctions
+from jepsen.workloads import VOLUMES, WITH_ELECTIONS, WITH_JOB, WORKLOADS, junctions
 
 PASS: Final = "pass"
 VIOLATION: Final = "violation"
@@ -44,9 +45,8 @@ def judge(history: History) -> Judgement:
     violations += _errors(history) + _delays(history) + _stalls(history)
     undecided_reason = ""
     nemesis = NEMESES[history.about["nemesis"]]
-    losses = history.faults if nemesis.needs.restores else ()
     try:
-        violations += WORKLOADS[history.about["workload"]].check((*history.operations, *losses))
+        violations += WORKLOADS[history.about["workload"]].check((*history.operations, *circumstances(history)))
     except Undecided as error:
         undecided_reason = str(error)
     if not any(operation.kind == OK for operation in history.operations):
@@ -59,6 +59,14 @@ def judge(history: History) -> Judgement:
         undecided_reason = "no proxy was seen to serve a mount, so proxies were not tested"
     verdict = VIOLATION if violations else UNDECIDED if undecided_reason else PASS
     return Judgement(verdict, tuple(violations), undecided_reason, time.process_time() - began)
+
+
+def circumstances(history: History) -> list[Operation]:
+    """Return the faults and elections that the workload's checker must know."""
+    workload = history.about["workload"]
+    faults = history.faults if NEMESES[history.about["nemesis"]].needs.restores or workload in WITH_JOB else ()
+    periods = history.about.get("elections", ()) if workload in WITH_ELECTIONS else ()
+    return [*faults, *(Operation(NEMESIS, 0, ELECTION, "", None, None, OK, from_s, until_s) for from_s, until_s in periods)]
 
 
 def through_proxies(history: History) -> dict[str, int]:

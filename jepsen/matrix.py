@@ -68,7 +68,7 @@ _SHORT: Final = (
     ("junctions", "lose-group"),
     ("coherence", "move"),
     ("restores", "lose-cluster"),
-    ("checkpoints", "client-power"),
+    ("checkpoints", "mixed-job"),
 )
 _EVERYTHING: Final = tuple((workload, nemesis) for nemesis in NEMESES for workload in WORKLOADS if suits(workload, nemesis))
 _MIXED: Final = tuple((workload, "mixed-store" if suits(workload, "mixed-store") else "mixed") for workload in WORKLOADS)

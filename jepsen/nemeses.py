@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from jepsen.checkers.checkpoints import SESSION_TTL_S
 from jepsen.equipment import Equipment
 from jepsen.faults import (
     absences,
@@ -29,6 +30,8 @@ from jepsen.faults.fault import Injector
 
 _NO_EQUIPMENT: Final = Equipment()
 _SHORT_SESSIONS: Final = Equipment(session_ttl_s=20)
+_JOB: Final = Equipment(job=True, session_ttl_s=SESSION_TTL_S)
+_CLIENT_POWER: Final = (*[jobs.lose_rank_after_publish] * 3, jobs.lose_client_at_any_time)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,7 @@ class Nemesis:
     - `delay_max_s`: the latency limit of an operation.
     - `keeps_moving`: volumes move between Raft groups throughout the run, in addition to the faults.
     - `quiet_s`: the shortest and the longest pause between two rounds.
+    - `openers`: most rounds begin with one of these faults, which `faults` may then join.
     """
 
     name: str
@@ -52,6 +56,7 @@ class Nemesis:
     delay_max_s: float = math.inf
     keeps_moving: bool = False
     quiet_s: tuple[float, float] = (1.0, 3.0)
+    openers: tuple[Injector, ...] = ()
 
 
 _KILLS: Final = (nodes.kill_follower, nodes.kill_leader, nodes.kill_majority, nodes.kill_all)
@@ -134,12 +139,35 @@ _ALL: Final = (
     Nemesis("cut-client", "a client is partitioned from all nodes", (networks.cut_client,), (3.0, 8.0)),
     Nemesis("kill-client", "SIGKILL to a mount", (networks.kill_client,), spares_programs=False, needs=_SHORT_SESSIONS),
     Nemesis(
+        "kill-both",
+        "SIGKILL to a mount and the leader at once",
+        (networks.kill_client_and_leader,),
+        spares_programs=False,
+        needs=_SHORT_SESSIONS,
+    ),
+    Nemesis(
         "client-power",
         "a mount's machine loses power, often right after a job has published a checkpoint",
-        (*[jobs.lose_rank_after_publish] * 3, jobs.lose_client_at_any_time),
+        _CLIENT_POWER,
         (4.0, 5.0),
         spares_programs=False,
-        needs=Equipment(job=True, session_ttl_s=20),
+        needs=_JOB,
+    ),
+    Nemesis(
+        "rank-and-leader",
+        "a rank's machine loses power and the leader is killed, right after a job has published a checkpoint",
+        (jobs.lose_rank_and_leader,),
+        spares_programs=False,
+        needs=_JOB,
+    ),
+    Nemesis(
+        "mixed-job",
+        "the faults of `client-power`, kills of the leader and partitions, alone and together",
+        (nodes.kill_leader, nodes.kill_leader, nodes.kill_leader, *_PARTITIONS, networks.cut_client),
+        (2.0, 7.0),
+        spares_programs=False,
+        needs=_JOB,
+        openers=(*_CLIENT_POWER, *_CLIENT_POWER, jobs.lose_rank_and_leader),
     ),
     Nemesis(
         "away",

@@ -139,8 +139,11 @@ class Lab:
         return f"/run/netns/{self.namespace(host)}"
 
     def prefix(self, host: str) -> tuple[str, ...]:
-        """Return the prefix that runs a command on `host`. Unlike `ip netns exec`, it leaves the command's mounts visible."""
-        return ("nsenter", f"--net={self.file(host)}", "--")
+        """Return the prefix that runs a command on `host`, which KeelFS takes for a machine of its own.
+
+        Unlike `ip netns exec`, it leaves the command's mounts visible.
+        """
+        return ("nsenter", f"--net={self.file(host)}", "--", "env", f"KEELFS_MACHINE={host}")
 
     def enter(self) -> None:
         """Move the calling thread into the hub's network namespace."""
@@ -196,14 +199,6 @@ class Lab:
         for other in others:
             for source, target in ((host, other), (other, host)):
                 self._filter(target, "-D", "INPUT", "-s", self.address[source], "-j", "DROP")
-
-    def replace_client(self, host: str) -> None:
-        """Give a client the next free address. No packet of its old connections leaves or arrives any more."""
-        number = int(self.address[host].removeprefix(_NET))
-        following = (f"{_NET}{other}" for other in (*range(number + 1, _HUB), *range(_CLIENT, number)))
-        self.address[host] = next(address for address in following if address not in self.address.values())
-        run("ip", "-n", self.namespace(host), "addr", "flush", "dev", "eth0")
-        run("ip", "-n", self.namespace(host), "addr", "add", f"{self.address[host]}/24", "dev", "eth0")
 
     def lose(self, fraction: float) -> None:
         """Drop this fraction of all packets."""

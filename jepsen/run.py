@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen import disk, group, network, pods, worker
+from jepsen.checkers.elections import LOGGED_S
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, describe_effects
@@ -189,8 +190,23 @@ class RunLog:
     events: list[Event] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     proxied: list[tuple[float, int, str]] = field(default_factory=list)  # samples of (time, client, its proxy)
+    elections: list[tuple[float, float]] = field(default_factory=list)  # the periods in which a term has changed
+    _terms: list[int] = field(default_factory=list)  # of all Raft groups
+    _terms_s: float = 0.0  # when these were last seen
 
-    def note_proxies(self, cluster: Cluster) -> None:
+    def note_terms(self, cluster: Cluster) -> None:
+        asked_s = round(time.monotonic() - self.began, 3)
+        with contextlib.suppress(ClientError):  # the next sample covers this period too
+            views = [cluster.view(raft_group) for raft_group in cluster.raft_groups]
+            if not all(view.leader for view in views):
+                return
+            terms = [view.term for view in views]
+            if self._terms and terms != self._terms:
+                self.elections.append((self._terms_s, round(time.monotonic() - self.began, 3)))
+            self._terms, self._terms_s = terms, asked_s
+
+    def sample(self, cluster: Cluster) -> None:
+        self.note_terms(cluster)
         at_s = round(time.monotonic() - self.began, 3)
         proxies = cluster.proxied()
         self.proxied += [(at_s, number, proxies[name]) for number, name in enumerate(cluster.mounts) if name in proxies]
@@ -303,18 +319,25 @@ def _run_nemesis(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable
     """Inject and heal faults in rounds until the time is up."""
     nemesis, rng = NEMESES[plan.nemesis], random.Random(plan.seed)
     deadline_s = time.monotonic() + plan.seconds
-    run_log.note_proxies(cluster)
+    run_log.sample(cluster)
     time.sleep(min(max(_BASELINE_S, nemesis.quiet_s[0]), plan.seconds))
-    run_log.note_proxies(cluster)
+    run_log.sample(cluster)
     while nemesis.faults and time.monotonic() + nemesis.lasts_s[0] + _AFTER_S < deadline_s:
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
+        if nemesis.openers:
+            chosen = rng.choice(([opener := rng.choice(nemesis.openers)], [opener, *chosen], [opener, *chosen], chosen))
         names = " + ".join(fault.__name__.replace("_", " ") for fault in chosen)
         duration_s = min(rng.uniform(*nemesis.lasts_s), deadline_s - _AFTER_S - time.monotonic())
         leader = cluster.await_leader(cluster.random_raft_group(rng))
         invocation = run_log.note(INVOKE, names, None)
         kind: Kind = OK
         try:
-            active_faults = [fault(cluster, leader, rng) for fault in chosen]
+            active_faults = []
+            for fault in chosen:
+                active_faults.append(fault(cluster, leader, rng))
+                if fault in nemesis.openers and rng.random() < 0.5:
+                    time.sleep(LOGGED_S)  # so that the next fault excuses no loss
+                    run_log.note_terms(cluster)
             if len(active_faults) == 1 and (lost := active_faults[0].lost) is not None:
                 run_log.events[run_log.events.index(invocation)] = replace(invocation, value=list(lost))
             elif (began_s := active_faults[0].began_s) is not None:
@@ -329,9 +352,9 @@ def _run_nemesis(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable
         for raft_group in cluster.raft_groups:
             cluster.await_leader(raft_group)  # let the cluster recover before the next fault
         time.sleep(rng.uniform(*nemesis.quiet_s))
-        run_log.note_proxies(cluster)
+        run_log.sample(cluster)
     time.sleep(max(0.0, deadline_s - time.monotonic()))
-    run_log.note_proxies(cluster)
+    run_log.sample(cluster)
 
 
 class Stages:
@@ -419,6 +442,7 @@ def _save_results(plan: Plan, home: Path, folder: Path, run_log: RunLog) -> None
         **asdict(plan),
         "command": plan.command(),
         "problems": run_log.problems,
+        "elections": run_log.elections,
         **({"proxied": run_log.proxied} if any(hosts(plan).preferred) else {}),
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": {

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from jepsen.checkers.checkpoints import restarts
 from jepsen.history import FAIL, OK, History, Operation
-from jepsen.judge import Judgement, through_proxies
+from jepsen.judge import Judgement, circumstances, through_proxies
 
 _AFTER_S: Final = 3.0  # how long measurement continues after a fault is healed
 
@@ -99,7 +99,7 @@ def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
         "operations": {kind: kinds[kind] for kind in ("ok", "fail", "info")},
         "longest_gap_s": max((fault.gap_s for fault in faults), default=0.0),
         "faults": [asdict(fault) for fault in faults],
-        "restarts": restarts(history.operations, history.faults),
+        "restarts": restarts(history.operations, circumstances(history)),
         "without_effect": [f"{fault.op}: {fault.result}" for fault in history.faults if fault.kind == FAIL],
         "check_seconds": round(judgement.seconds, 2),
     }

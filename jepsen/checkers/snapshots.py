@@ -8,8 +8,8 @@ A snapshot shows each subdirectory as it was after one of its changes, so invari
 change that completed before its creation was invoked, and none that was invoked after its creation completed. All reads of a
 snapshot agree.
 
-There is one unavoidable exception. A mount's unsynced changes are lost if it dies, and arrive late if it is unreachable for
-longer than its lease. A snapshot then needs to contain only the changes up to the last `sync`.
+The only exception is an unsynced change whose leader has lost office before it had to log it (elections.py). It is lost if its
+mount dies, and arrives late if its mount is unreachable for longer than its lease.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from math import inf
 from typing import Final
 
 from jepsen.checkers import trees
+from jepsen.checkers.elections import Elections, of_programs
 from jepsen.checkers.verdict import Undecided, Violation
 from jepsen.history import FAIL, OK, Operation
 
@@ -39,7 +40,7 @@ KEPT: Final = "a snapshot exists until it is deleted"
 
 def check(operations: Sequence[Operation]) -> list[Violation]:
     """Return the first violation of each property. `operations` must be in invocation order. Raises Undecided."""
-    changes = [operation for operation in operations if operation.op not in (CREATE, DELETE, READ, LIST)]
+    changes = [operation for operation in of_programs(operations) if operation.op not in (CREATE, DELETE, READ, LIST)]
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in changes:
         if operation.kind != FAIL:
@@ -77,9 +78,10 @@ class _Absences:
     """Infers from a history when each mount was dead, or unreachable for longer than its lease."""
 
     def __init__(self, operations: Sequence[Operation], changes: Sequence[Operation]) -> None:
+        self.is_at_risk = Elections(operations).is_at_risk
         waits = [
             operation
-            for operation in operations
+            for operation in of_programs(operations)
             if operation.is_determinate and operation.returned - operation.called > trees.WAITED_S
         ]
         self._times: dict[int, list[tuple[float, float]]] = defaultdict(list)  # by mount
@@ -113,9 +115,8 @@ class _Series:
         completed = bisect.bisect(changes, creation.called, key=lambda change: change.returned)
         invoked = bisect.bisect(changes, creation.returned, key=lambda change: change.called)
         if completed and self._absences.was_absent_after(changes[completed - 1], creation.returned):
-            completed = max(
-                [count for count, change in enumerate(changes[:completed], 1) if change.op == trees.SYNC], default=0
-            )
+            while completed and changes[completed - 1].op != trees.SYNC and self._absences.is_at_risk(changes[completed - 1]):
+                completed -= 1
         oldest, newest = self._ends[completed], self._ends[invoked]
 
         def fits(state: trees.Tree) -> bool:

@@ -175,7 +175,9 @@ class _Outages:
         return any(wait.called < end and start < wait.returned for start, end in silences for wait in self._waits)
 
 
-def _check_directory(key: str, history: Iterable[Operation], law: str, may_be_lost: Callable[[Operation], bool]) -> Iterator[Violation]:
+def _check_directory(
+    key: str, history: Iterable[Operation], law: str, may_be_lost: Callable[[Operation], bool]
+) -> Iterator[Violation]:
     """Yield the first violation in one directory's history, if there is one."""
     states: list[Tree] = [{}]
     # A read may show any state from this index on.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+import signal
 import time
 
 from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-from jepsen.faults.nodes import follower
+from jepsen.faults.nodes import follower, kill
 
 
 def _others(cluster: Cluster, name: str) -> list[str]:
@@ -127,3 +128,11 @@ def kill_client(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     client = rng.choice(sorted(cluster.mounts))
     cluster.kill_mount(client)
     return Fault(client, lambda: "" if cluster.mounts[client].runs else "dead")
+
+
+def kill_client_and_leader(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    client = rng.choice(sorted(cluster.mounts))
+    cluster.mounts[client].send_signal(signal.SIGKILL)
+    fault = kill(cluster, [leader])
+    cluster.kill_mount(client)
+    return fault._replace(what=f"{client} {leader}")

@@ -72,7 +72,9 @@ WITH_ABSENCES: Final = ("closed-files",)
 WITH_LIVE_MOUNTS: Final = ("lock-names",)
 #: Workloads whose checker allows for the data loss of a restore. It also receives the nemesis's operations.
 WITH_RESTORES: Final = ("restores",)
-#: Workloads with a job that publishes checkpoints.
+#: Workloads whose checker excuses the failure of a mount together with its leader. It also receives the elections.
+WITH_ELECTIONS: Final = ("coherence", "crash-order", "snapshots", "checkpoints")
+#: Workloads with a job that publishes checkpoints. Their checker also receives the nemesis's operations.
 WITH_JOB: Final = ("checkpoints",)
 #: Workloads whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)

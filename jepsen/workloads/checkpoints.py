@@ -4,7 +4,7 @@ The first process of the first mount launches the job. Each rank is a thread tha
 mount. The barrier is the end of these threads.
 
     checkpoints/tmp-N -> checkpoints/renamed-N      published by a rename
-    checkpoints/marked-N                            published by the file MARKER in it
+    checkpoints/marked-N                            published by the file MARKER in it, which another node writes
     logs/rank-R
     trees/NAME
 """
@@ -37,8 +37,9 @@ _RANKS: Final = 2
 _SHARD_BYTES: Final = 1_200_000  # too large for a pack
 _SMALL_BYTES: Final = (300, 14_000)  # inline, and packed
 _FEW: Final = (2, 6)
-_HUNDREDS: Final = (checkpoints.BULK_FILES, 300)
-_BULK_CHANCE: Final = 0.45
+_HUNDREDS: Final = (300, 300)
+_FEW_CHANCE: Final = 0.2
+_RENAME_CHANCE: Final = 0.3
 _SHARED_CHANCE: Final = 0.2
 _LINES: Final = (2, 10)  # that a rank logs between two checkpoints
 _LINE_S: Final = 0.2
@@ -170,15 +171,16 @@ class _Job:
         self._rng.choice(self._ranks).run(checkpoints.LOAD, "", None, _load)
 
     def _save(self) -> None:
-        """Write a checkpoint on all ranks. The first one at the barrier publishes it, and removes the previous one."""
+        """Write a checkpoint on all ranks. Then one node publishes it, and removes the previous one."""
         rng, key = self._rng, next(self._keys)
-        is_bulk = rng.random() < _BULK_CHANCE
-        name = f"tmp-{key}" if is_bulk or rng.random() < 0.3 else f"marked-{key}"
+        counts = _FEW if rng.random() < _FEW_CHANCE else _HUNDREDS
+        way = checkpoints.BY_RENAME if rng.random() < _RENAME_CHANCE else checkpoints.BY_MARKER
+        name = f"tmp-{key}" if way == checkpoints.BY_RENAME else f"marked-{key}"
         shared_part = rng.choice((0.5, 1.0)) if rng.random() < _SHARED_CHANCE else 0.0
         with ThreadPoolExecutor(_RANKS) as threads:
             saves = {}
             for rank, node in enumerate(self._ranks):
-                files = _rank_files(rng, rank, rng.randint(*(_HUNDREDS if is_bulk else _FEW)), shared_part)
+                files = _rank_files(rng, rank, rng.randint(*counts), shared_part)
                 digests = {file.path: _digest(file.contents(key)) for file in files}
                 write = partial(_write, f"{_CHECKPOINTS}/{name}", key, files)
                 saves[threads.submit(node.run, checkpoints.SAVE, key, digests, write)] = node
@@ -187,8 +189,19 @@ class _Job:
             save.result()
         if not all(node.is_alive() for node in arrived):  # like any collective call, the barrier needs all ranks
             raise _Died
-        arrived[0].run(checkpoints.PUBLISH, key, None, partial(_publish, name, [node.client for node in arrived]))
-        arrived[0].run(checkpoints.PRUNE, key, None, partial(_remove_others, key))
+        with self._spare_node() as spare:
+            publisher = spare if spare is not None and way == checkpoints.BY_MARKER else arrived[0]
+            clients = [node.client for node in (publisher, *arrived)]
+            publisher.run(checkpoints.PUBLISH, key, way, partial(_publish, name, clients))
+            publisher.run(checkpoints.PRUNE, key, None, partial(_remove_others, key))
+
+    def _spare_node(self) -> contextlib.AbstractContextManager[_Node | None]:
+        """Return a node without a rank, if one is mounted."""
+        for path, recorder in self._places:
+            if all(recorder.client != rank.client for rank in self._ranks):
+                with contextlib.suppress(OSError):
+                    return contextlib.closing(_Node(path, recorder))
+        return contextlib.nullcontext()
 
 
 def _rank_files(rng: random.Random, rank: int, count: int, shared_part: float) -> list[_File]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import trees
+from jepsen.checkers.elections import Elections, of_programs
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
@@ -74,4 +75,4 @@ class CoherenceWorkload:
         """No final reads are needed."""
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
-        return trees.check(operations, coherent=True)
+        return trees.check(of_programs(operations), coherent=True, is_at_risk=Elections(operations).is_at_risk)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen.checkers import trees
+from jepsen.checkers.elections import Elections, of_programs
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
@@ -21,7 +22,9 @@ _SYNC_CHANCE: Final = 0.02
 
 class CrashOrderWorkload:
     name = "crash-order"
-    promise = "A mount that dies leaves a prefix of what it has done in its directories, with everything before the last fsync."
+    promise = (
+        "A mount that dies loses no change that has returned. If its leader fails too, it leaves a prefix with all it synced."
+    )
 
     def prepare(self, root: Path) -> None:
         """No setup is needed."""
@@ -60,7 +63,7 @@ class CrashOrderWorkload:
             look(recorder, root, key)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
-        return trees.check(operations, coherent=False)
+        return trees.check(of_programs(operations), coherent=False, is_at_risk=Elections(operations).is_at_risk)
 
 
 def look(recorder: Recorder, root: Path, key: str) -> None:

@@ -37,6 +37,15 @@ def test_acls_quotas_and_files_survive_a_killed_mount_and_long_outages() -> None
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("seed", [0, 1], ids=["own machines", "the nodes' machines"])
+def test_the_death_of_one_machine_loses_nothing_that_has_returned(seed: int) -> None:
+    """Invariant L14."""
+    report = require_pass(f"--seed={seed}", "--seconds=0", "--mounts=3", "--fault=slow_store", *["--fault=single_failure"] * 2)
+    assert "inherited directories" in report
+    assert "reported losses" not in report
+
+
+@pytest.mark.full
 @pytest.mark.budget(full_s=600)
 def test_random_runs_violate_no_coherence_guarantee(budget: Budget) -> None:
     for seed in budget.seeds(
@@ -71,13 +80,18 @@ FINDINGS = {
     "charges-half": ([], "usage is exact"),
     "recalls-no-reservations": ([], "no refusal without cause"),
     "keeps-dead-reservations": ([], "no refusal without cause"),
-    "syncs-nothing": (["kill_mount"] * 3, "with all that was synced"),
+    "answers-before-leader": (["kill_mount"] * 3, "L14: what is left"),
+    "drops-held-changes": (["kill_mount"] * 3, "L14: what is left"),
+    "leases-anywhere": (["single_failure"] * 2, "L14: "),
+    "keeps-claims": (["single_failure"], "L14: others wait"),
+    "hides-losses": (["lose_mount_and_leader"] * 2, "L14: a loss is reported"),
+    "syncs-nothing": (["lose_mount_and_leader"] * 3, "L14: what is left"),
     "closes-dormant-sessions": (
         ["mount_outage"],
-        "with all that was synced|changes were set aside or lost|is not open on this volume",
+        "L14: what is left|changes were set aside or lost|is not open on this volume",
     ),
     "gives-up-waiting": (["quorum_outage"], "timed out"),
-    "ignores-claims": (["outlast_lease"], "a name has one owner"),
+    "ignores-claims": (["outlast_lease"] * 3, "a name has one owner"),
     "forgets-claims": (["outlast_lease"] * 3, "a name has one owner"),
     "leaks-acls": ([], "fsck finds nothing"),
     "diverges": ([], "replicas are equal"),

@@ -173,7 +173,16 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
 #: These faults last longer than a session's time to live, as does any fault that starts together with them.
 OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
-FAULTS += (kill_mount, outlast_lease, *OUTAGES, lose_machine, lose_mount_and_leader, cut_mount_with_leader, slow_store, slow_store)
+FAULTS += (
+    kill_mount,
+    outlast_lease,
+    *OUTAGES,
+    lose_machine,
+    lose_mount_and_leader,
+    cut_mount_with_leader,
+    slow_store,
+    slow_store,
+)
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 

@@ -63,7 +63,10 @@ class LockNames:
         cluster, called_s = self._cluster, self._cluster.world.now
         if not await holder.call(_take, directory, kind, "holder"):
             raise Violation(f"a free lock can be taken: {kind} in {directory}")
-        take, number = Operation(holder.number, 0, kind, directory, [], None, OK, called_s, cluster.world.now), holder.last_change
+        take, number = (
+            Operation(holder.number, 0, kind, directory, [], None, OK, called_s, cluster.world.now),
+            holder.last_change,
+        )
         cluster.last_writer, holder.has_rival = holder, True
         await pause(rng.choice((0, 0.02)))
         has_two_owners = await rival.call(_take, directory, kind, "rival")

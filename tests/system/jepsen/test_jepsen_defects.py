@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from jepsen.checkers.checkpoints import WHOLE
+from jepsen.checkers.trees import KEPT as NO_PREFIX
 from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
 
@@ -18,7 +19,6 @@ pytestmark = [pytest.mark.needs("fuse", "network", "disks"), pytest.mark.full]
 
 OLD_STATE = "no mount shows an old state"
 REFUSED = "no valid change is refused"
-NO_PREFIX = "what is left is a prefix, with all that was synced"
 LOST_NAMES = {"made is there", "removed is gone"}
 #: Mounts refuse servers that have lost acknowledged changes, so their programs may hang instead of seeing the loss.
 LOST_LOG = LOST_NAMES | {"everything ends"}
@@ -49,6 +49,8 @@ LAWS = {
     "reaps-on-arrival": {"no error reaches a program"},
     "archives-late": {"only the last 10 s before a loss are lost"},
     "renames-without-flush": {WHOLE},
+    "drops-held-changes": {NO_PREFIX},
+    "answers-before-leader": {WHOLE},
     "hears-nothing": LOST_NAMES,
     "closes-too-early": {"replaced as a whole"},
     "acknowledges-too-early": {OLD_STATE},

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from jepsen.checkers import snapshots, trees
+from jepsen.checkers.elections import ELECTION
 from jepsen.checkers.snapshots import COMPLETE, CONSTANT, KEPT, NOT_LATER, WHOLE
 from jepsen.checkers.verdict import Undecided
-from jepsen.history import FAIL, INFO, OK, Kind, Operation
+from jepsen.history import FAIL, INFO, NEMESIS, OK, Kind, Operation
 from jepsen.workloads.snapshots import contents_of
 
 
@@ -39,6 +40,7 @@ def listed(*names: str) -> Operation:
 CHANGES = [operation(1.0, "mkdir", "d", [""]), operation(1.2, "create", "d", ["a"]), operation(1.4, "create", "d", ["b"])]
 SYNCED = operation(1.3, trees.SYNC, "d", [""])
 DIED = operation(1.5, "mkdir", "e", [""], "error: ENOTCONN", INFO)
+ELECTED = operation(1.5, ELECTION, "", client=NEMESIS)
 LATER_CHANGES = [operation(at / 2, "mkdir", f"other{at}", [""]) for at in range(3, 20)]
 WITH_OTHERS = operation(20, snapshots.READ, "s", result=[["d", "other3"], read("a").result[1]])
 DELETED = operation(25, snapshots.DELETE, "s")
@@ -53,12 +55,14 @@ HISTORIES = {
     "without a directory": ([create(2), operation(20, snapshots.READ, "s", result=[[], {}])], {COMPLETE}),
     "with a later file": ([create(1.3), read("a", "b")], {NOT_LATER}),
     "changed": ([create(1.3, 0.2), read("a"), read("a", "b", at=21)], {CONSTANT}),
-    "the mount died": ([DIED, create(2), read()], set()),
-    "the mount died after a sync": ([SYNCED, DIED, create(2), read("a")], set()),
-    "without what a dead mount had synced": ([SYNCED, DIED, create(2), read()], {COMPLETE}),
-    "out of order, although the mount died": ([DIED, create(2), read("b")], {WHOLE}),
-    "the mount was cut off": ([create(2, 5), read("a")], set()),
-    "slow, but the mount was there": ([*LATER_CHANGES, create(1.52, 5), WITH_OTHERS], {COMPLETE}),
+    "only the mount died": ([DIED, create(2), read("a")], {COMPLETE}),
+    "the mount and the leader died": ([DIED, ELECTED, create(2), read()], set()),
+    "the mount died after a sync": ([SYNCED, DIED, ELECTED, create(2), read("a")], set()),
+    "without what a dead mount had synced": ([SYNCED, DIED, ELECTED, create(2), read()], {COMPLETE}),
+    "out of order, although the mount died": ([DIED, ELECTED, create(2), read("b")], {WHOLE}),
+    "only the mount was cut off": ([create(2, 5), read("a")], {COMPLETE}),
+    "the mount was cut off with the leader": ([ELECTED, create(2, 5), read("a")], set()),
+    "slow, but the mount was there": ([*LATER_CHANGES, ELECTED, create(1.52, 5), WITH_OTHERS], {COMPLETE}),
     "deleted": ([create(2), read("a", "b"), DELETED, listed()], set()),
     "perhaps deleted": ([create(2), read("a", "b"), operation(25, snapshots.DELETE, "s", kind=INFO), listed()], set()),
     "lost": ([create(2), read("a", "b"), listed()], {KEPT}),

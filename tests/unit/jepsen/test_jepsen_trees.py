@@ -25,6 +25,9 @@ Change = tuple[str, list[Any]]
 CHANGES: list[Change] = [("mkdir", [""]), ("create", ["a"]), ("write", ["a", "x", 5]), ("rename", ["a", "b"])]
 
 
+check_after_election = partial(trees.check, is_at_risk=lambda _: True)
+
+
 def history(changes: list[Change]) -> list[Operation]:
     return [Operation(0, 0, op, "d", value, None, OK, at, at + 0.5) for at, (op, value) in enumerate(changes)]
 
@@ -62,8 +65,8 @@ def test_the_tree_checker_accepts_only_the_last_state_or_a_synced_prefix(seed: i
     for number, tree in enumerate(all_states):
         operations = [*history(changes), observation(tree)]
         assert bool(trees.check(operations, coherent=True)) is (tree != all_states[-1])
-        assert number <= synced or trees.check(operations, coherent=False) == []
-        assert not trees.check(operations, coherent=False) or tree not in all_states[synced:]
+        assert number <= synced or check_after_election(operations, coherent=False) == []
+        assert not check_after_election(operations, coherent=False) or tree not in all_states[synced:]
 
 
 @pytest.mark.parametrize(
@@ -81,14 +84,15 @@ def test_the_tree_checker_detects_a_state_that_never_existed(old: list[Change]) 
     wrong = observation(states(old)[-1])
     assert trees.check([*history(CHANGES), observation(states(CHANGES)[-1])], coherent=True) == []
     assert trees.check([*history(CHANGES), wrong], coherent=True)
-    assert bool(trees.check([*history(CHANGES), wrong], coherent=False)) is (old != CHANGES[:3])
+    assert trees.check([*history(CHANGES), wrong], coherent=False), "the leader had every change"
+    assert bool(check_after_election([*history(CHANGES), wrong], coherent=False)) is (old != CHANGES[:3])
 
 
 def test_the_tree_checker_detects_the_loss_of_an_observed_change() -> None:
     """A change that has been observed must survive a crash."""
     early, late = observation(states(CHANGES)[2], 1000), observation(states(CHANGES)[3], 1001)
-    assert trees.check([*history(CHANGES), early, late], coherent=False) == []
-    assert trees.check([*history(CHANGES), replace(late, called=999.0), early], coherent=False)
+    assert check_after_election([*history(CHANGES), early, late], coherent=False) == []
+    assert check_after_election([*history(CHANGES), replace(late, called=999.0), early], coherent=False)
 
 
 def test_the_tree_checker_allows_both_outcomes_of_an_unanswered_change() -> None:
@@ -102,16 +106,19 @@ def test_the_tree_checker_allows_both_outcomes_of_an_unanswered_change() -> None
 def test_only_unobserved_changes_of_a_mount_whose_lease_expired_may_be_missing() -> None:
     operations, old = history(CHANGES), observation(states(CHANGES)[2], 4)
     waited = replace(old, returned=9)
-    assert trees.check([*operations, waited], coherent=True) == []
-    assert trees.check([*operations, replace(old, returned=6)], coherent=True), "nobody waited for a lease"
-    assert trees.check([*operations, observation(states(CHANGES)[-1], 3.6), waited], coherent=True), "the changes had arrived"
+    assert trees.check([*operations, waited], coherent=True), "the leader had every change"
+    assert check_after_election([*operations, waited], coherent=True) == []
+    assert check_after_election([*operations, replace(old, returned=6)], coherent=True), "nobody waited for a lease"
+    assert check_after_election([*operations, observation(states(CHANGES)[-1], 3.6), waited], coherent=True), (
+        "the changes had arrived"
+    )
     alive = [Operation(0, 1, "create", "other", [str(at)], None, OK, at / 2, at / 2) for at in range(8, 20)]
-    assert trees.check([*operations, waited, *alive], coherent=True), "the author was not away"
+    assert check_after_election([*operations, waited, *alive], coherent=True), "the author was not away"
 
 
 def test_a_reader_that_is_cut_off_must_not_show_an_old_state() -> None:
     *before, last = history(CHANGES)
-    assert trees.check([*before, replace(last, returned=8), observation(states(CHANGES)[2], 8.1)], coherent=True)
+    assert check_after_election([*before, replace(last, returned=8), observation(states(CHANGES)[2], 8.1)], coherent=True)
 
 
 def test_the_tree_workload_notices_stale_bytes_behind_an_open_descriptor(
