@@ -22,9 +22,7 @@ _SYNC_CHANCE: Final = 0.02
 
 class CrashOrderWorkload:
     name = "crash-order"
-    promise = (
-        "A mount that dies loses no change that has returned. If its leader fails too, a prefix is left."
-    )
+    promise = "A mount that dies loses no change that has returned. If its leader fails too, a prefix is left."
 
     def prepare(self, root: Path) -> None:
         """No setup is needed."""

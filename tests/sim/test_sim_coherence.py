@@ -84,15 +84,15 @@ FINDINGS = {
     "drops-held-changes": (["kill_mount"] * 3, "L14: what is left"),
     "leases-anywhere": (["single_failure"] * 2, "L14: "),
     "keeps-claims": (["single_failure"], "L14: others wait"),
-    "hides-losses": (["lose_mount_and_leader"] * 2, "L14: a loss is reported"),
+    "hides-losses": (["lose_mount_and_leader"] * 3, "L14: a loss is reported"),
     "syncs-nothing": (["lose_mount_and_leader"] * 3, "L14: what is left"),
     "closes-dormant-sessions": (
         ["mount_outage"],
         "L14: what is left|changes were set aside or lost|is not open on this volume",
     ),
     "gives-up-waiting": (["quorum_outage"], "timed out"),
-    "ignores-claims": (["outlast_lease"] * 3, "a name has one owner"),
-    "forgets-claims": (["outlast_lease"] * 3, "a name has one owner"),
+    "ignores-claims": (["cut_mount_with_leader"] * 3, "a name has one owner"),
+    "forgets-claims": (["cut_mount_with_leader"] * 3, "a name has one owner"),
     "leaks-acls": ([], "fsck finds nothing"),
     "diverges": ([], "replicas are equal"),
 }

@@ -183,7 +183,7 @@ class Cluster:
         self.world, self.network = world, Network(world)
         self.programs = Host(self.network, "programs")
         self.is_working = True  # the workloads stop when this becomes False
-        self.last_writer: Mount | None = None  # this mount probably has unsent changes
+        self.last_writers: dict[str, Mount] = {}  # the mounts that have just written "files", or taken a "lock"
         self.settled_s = 0.0  # the time by which all live mounts are connected and all dead ones have expired
         self.healed_s = -math.inf  # when the last fault ended
         self.single_failures: list[tuple[float, float]] = []  # the periods in which only one machine has failed

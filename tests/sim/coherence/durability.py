@@ -59,7 +59,7 @@ class Durability:
                 await self._change(directory, op, value)
             if rng.random() < 0.3:
                 await self._change(directory, trees.SYNC, [""])
-            self._cluster.last_writer = self._authors[directory]
+            self._cluster.last_writers["files"] = self._authors[directory]
             await pause(rng.uniform(0, 1))
 
     async def _change(self, directory: str, op: str, value: list) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+from collections.abc import Sequence
 from random import Random
 
 from keelfs.protos.lease_times import CLOCK_RATE_MAX, LEASE_S
@@ -62,7 +63,7 @@ def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
     """Cut a mount off for longer than a lease period, but less than a session's time to live. The leader may be killed too."""
-    address, network = _next_writer(cluster, rng).host.address, cluster.network
+    address, network = _next_writer(cluster, rng, lock_chance=0.7).host.address, cluster.network
     node = _leader(cluster) or node
     cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
     network.cuts |= cuts
@@ -108,11 +109,20 @@ def hand_over(cluster: Cluster, node: Node, rng: Random) -> str:
     return node.name
 
 
-def _next_writer(cluster: Cluster, rng: Random) -> Mount:
-    """Run the world until a mount has just written, so that a fault hits unsent changes. If none does, return any mount."""
-    cluster.last_writer = None
-    has_written = cluster.world.run_while(lambda: cluster.last_writer not in cluster.mounts, 1, rng.choice((0.0002, 0.01)))
-    return cluster.last_writer if has_written else rng.choice(cluster.mounts)
+def _next_writer(cluster: Cluster, rng: Random, mounts: Sequence[Mount] = (), *, lock_chance: float = 0.2) -> Mount:
+    """Run until one of `mounts` has just taken a lock, or written files that it has not sent. If none does, return any."""
+    mounts, work = mounts or cluster.mounts, "lock" if rng.random() < lock_chance else "files"
+    cluster.last_writers.clear()
+
+    def is_due() -> bool:
+        writer = cluster.last_writers.pop(work, None)
+        if writer in mounts and (work == "lock" or writer.has_unsent_changes):
+            found.append(writer)
+        return bool(found)
+
+    found: list[Mount] = []
+    cluster.world.run_while(lambda: not is_due(), 3, rng.choice((0.0002, 0.0002, 0.01)))
+    return rng.choice(found or mounts)
 
 
 def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
@@ -122,7 +132,9 @@ def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def lose_machine(cluster: Cluster, node: Node, rng: Random) -> str:
     """The machine of a mount loses power, with its node if it has one."""
-    host = _next_writer(cluster, rng).host
+    leader = _leader(cluster) or node
+    beside_leader = [mount for mount in cluster.mounts if mount.host.machine == leader.host.machine and rng.random() < 0.5]
+    host = _next_writer(cluster, rng, beside_leader).host
     cluster.lose_power(host.machine, rng)
     return host.address
 
@@ -130,15 +142,16 @@ def lose_machine(cluster: Cluster, node: Node, rng: Random) -> str:
 def lose_mount_and_leader(cluster: Cluster, node: Node, rng: Random) -> str:
     """The double failure, unless the leader has the time to log what it holds."""
     description, leader = lose_machine(cluster, node, rng), _leader(cluster) or node
-    cluster.world.run_until(cluster.world.now + rng.choice((0, 0, rng.uniform(0, 3))))
+    cluster.world.run_until(cluster.world.now + rng.choice((0, 0, 0, rng.uniform(0, 3))))
     return f"{description}, {rng.choice((kill, kill, cut_node, hand_over))(cluster, leader, rng)}"
 
 
 def cut_mount_with_leader(cluster: Cluster, node: Node, rng: Random) -> str:
-    """Leave a mount and the leader on the same side of a partition."""
-    side = [_next_writer(cluster, rng).host.address, (_leader(cluster) or node).name]
+    """Leave a mount and the leader on the same side of a partition, often until the next leader has stopped waiting."""
+    side = [_next_writer(cluster, rng, lock_chance=0.5).host.address, (_leader(cluster) or node).name]
     others = [address for address in _all_addresses(cluster) if address not in side]
     cluster.network.cuts |= {*itertools.product(side, others), *itertools.product(others, side)}
+    cluster.world.run_until(cluster.world.now + rng.choice((0, LEASE_S + 2.5, LEASE_S + 2.5)))
     return " ".join(side)
 
 

@@ -67,7 +67,7 @@ class LockNames:
             Operation(holder.number, 0, kind, directory, [], None, OK, called_s, cluster.world.now),
             holder.last_change,
         )
-        cluster.last_writer, holder.has_rival = holder, True
+        cluster.last_writers["lock"], holder.has_rival = holder, True
         await pause(rng.choice((0, 0.02)))
         has_two_owners = await rival.call(_take, directory, kind, "rival")
         try:

@@ -49,6 +49,10 @@ class Mount:
         """The number of the newest change under a lease."""
         return self.volume._connection.current.meta.router.journal.last
 
+    @property
+    def has_unsent_changes(self) -> bool:
+        return self.volume._connection.current.meta.router.journal.is_queueing
+
     def has_written_back(self, number: int) -> bool:
         return self.volume._connection.current.meta.router.journal.has_answers(number)
 

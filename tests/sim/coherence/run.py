@@ -132,7 +132,7 @@ def _fail_one_machine(cluster: Cluster, rng: Random) -> None:
     cluster.settled_s = cluster.healed_s = math.inf
     began_s = world.now
     cluster.single_failures.append((began_s, math.inf))
-    for fault in (faults.slow_store,) * (rng.random() < 0.3) + (rng.choice((faults.lose_machine, faults.kill_mount)),):
+    for fault in (faults.slow_store,) * (rng.random() < 0.3) + (rng.choice((*[faults.lose_machine] * 3, faults.kill_mount)),):
         world.trace(f"fault: only {fault.__name__} {fault(cluster, cluster.nodes[0], rng)}")
         world.run_until(world.now + rng.uniform(0, 1))
     world.run_until(world.now + WAIT_MAX_S + 0.5)
