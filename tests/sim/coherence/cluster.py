@@ -183,7 +183,8 @@ class Cluster:
         self.world, self.network = world, Network(world)
         self.programs = Host(self.network, "programs")
         self.is_working = True  # the workloads stop when this becomes False
-        self.last_writers: dict[str, Mount] = {}  # the mounts that have just written "files", or taken a "lock"
+        # The mounts that have just written "files", have taken a "lock", or are about to take a "free lock".
+        self.last_writers: dict[str, Mount] = {}
         self.settled_s = 0.0  # the time by which all live mounts are connected and all dead ones have expired
         self.healed_s = -math.inf  # when the last fault ended
         self.single_failures: list[tuple[float, float]] = []  # the periods in which only one machine has failed
@@ -207,6 +208,11 @@ class Cluster:
     @property
     def hosts(self) -> list[Host]:
         return [mount.host for mount in self.mounts]
+
+    @property
+    def direct_mounts(self) -> list[Mount]:
+        """The mounts that use no proxy. If they share machines with nodes, these are on the leader's."""
+        return [mount for mount in self.mounts if mount.attaching.done() and not mount.is_proxied]
 
     def _start_mount(self, slot: int) -> Mount:
         addresses = [f"{node.name}:{_CLIENT}" for node in self.nodes]

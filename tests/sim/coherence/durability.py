@@ -24,7 +24,6 @@ from tests.sim.world import Violation
 #: A lease period, and an election if the machine had the leader. A session lasts longer.
 WAIT_MAX_S = LEASE_S + 3
 _CHANGES = 30  # in one directory
-_WRITERS = 2
 
 
 class Durability:
@@ -38,12 +37,12 @@ class Durability:
         self._inherited: set[Mount] = set()
 
     async def work(self) -> None:
-        await asyncio.gather(self._inherit_all(), *(self._write() for _ in range(_WRITERS)))
+        await asyncio.gather(self._inherit_all(), self._write(is_direct=False), self._write(is_direct=True))
 
-    async def _write(self) -> None:
+    async def _write(self, *, is_direct: bool) -> None:
         while self._cluster.is_working:
             directory = f"durable{len(self._authors)}"
-            self._authors[directory] = self._rng.choice(self._cluster.mounts)
+            self._authors[directory] = self._rng.choice((is_direct and self._cluster.direct_mounts) or self._cluster.mounts)
             try:
                 await self._fill(directory)
             except Killed:

@@ -63,7 +63,7 @@ def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
     """Cut a mount off for longer than a lease period, but less than a session's time to live. The leader may be killed too."""
-    address, network = _next_writer(cluster, rng, lock_chance=0.7).host.address, cluster.network
+    address, network = _next_writer(cluster, rng, work="lock").host.address, cluster.network
     node = _leader(cluster) or node
     cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
     network.cuts |= cuts
@@ -109,14 +109,17 @@ def hand_over(cluster: Cluster, node: Node, rng: Random) -> str:
     return node.name
 
 
-def _next_writer(cluster: Cluster, rng: Random, mounts: Sequence[Mount] = (), *, lock_chance: float = 0.2) -> Mount:
-    """Run until one of `mounts` has just taken a lock, or written files that it has not sent. If none does, return any."""
-    mounts, work = mounts or cluster.mounts, "lock" if rng.random() < lock_chance else "files"
+def _next_writer(cluster: Cluster, rng: Random, mounts: Sequence[Mount] = (), work: str = "") -> Mount:
+    """Run until one of `mounts` has just done this work (see `Cluster.last_writers`). If none does, return any.
+
+    Files count only if the mount has not sent them to the log.
+    """
+    mounts, work = mounts or cluster.mounts, work or rng.choice(("files", "files", "files", "lock"))
     cluster.last_writers.clear()
 
     def is_due() -> bool:
         writer = cluster.last_writers.pop(work, None)
-        if writer in mounts and (work == "lock" or writer.has_unsent_changes):
+        if writer in mounts and (work != "files" or writer.has_unsent_changes):
             found.append(writer)
         return bool(found)
 
@@ -133,7 +136,7 @@ def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 def lose_machine(cluster: Cluster, node: Node, rng: Random) -> str:
     """The machine of a mount loses power, with its node if it has one."""
     leader = _leader(cluster) or node
-    beside_leader = [mount for mount in cluster.mounts if mount.host.machine == leader.host.machine and rng.random() < 0.5]
+    beside_leader = [mount for mount in cluster.mounts if mount.host.machine == leader.host.machine and rng.random() < 0.7]
     host = _next_writer(cluster, rng, beside_leader).host
     cluster.lose_power(host.machine, rng)
     return host.address
@@ -148,7 +151,10 @@ def lose_mount_and_leader(cluster: Cluster, node: Node, rng: Random) -> str:
 
 def cut_mount_with_leader(cluster: Cluster, node: Node, rng: Random) -> str:
     """Leave a mount and the leader on the same side of a partition, often until the next leader has stopped waiting."""
-    side = [_next_writer(cluster, rng, lock_chance=0.5).host.address, (_leader(cluster) or node).name]
+    side = [
+        _next_writer(cluster, rng, cluster.direct_mounts, rng.choice(("files", "free lock", "free lock"))).host.address,
+        (_leader(cluster) or node).name,
+    ]
     others = [address for address in _all_addresses(cluster) if address not in side]
     cluster.network.cuts |= {*itertools.product(side, others), *itertools.product(others, side)}
     cluster.world.run_until(cluster.world.now + rng.choice((0, LEASE_S + 2.5, LEASE_S + 2.5)))

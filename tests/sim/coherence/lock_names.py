@@ -59,6 +59,8 @@ class LockNames:
         await holder.sync()
         expiries = holder.expiries
         await pause(rng.uniform(0, 3))
+        self._cluster.last_writers["free lock"] = holder
+        await pause(0.02)
         rival = self._cluster.other_mount(holder, rng)
         cluster, called_s = self._cluster, self._cluster.world.now
         if not await holder.call(_take, directory, kind, "holder"):
@@ -75,6 +77,7 @@ class LockNames:
             is_excused = holder.expiries != expiries and cluster.is_at_risk(take)
         except Killed:
             is_excused = cluster.may_have_lost(holder, take, number)
+        cluster.world.trace(f"{take}; two owners: {has_two_owners}, excused: {is_excused}")
         if has_two_owners and not is_excused:
             raise Violation(f"a name has one owner: {kind} in {directory}, on clients {holder.number} and {rival.number}")
         holder.may_conflict |= has_two_owners
