@@ -26,7 +26,6 @@ from typing import Final
 from jepsen.checkers.elections import ELECTION, LOGGED_S, Elections, of_programs
 from jepsen.checkers.verdict import Undecided, Violation
 from jepsen.history import NEMESIS, OK, Operation
-from keelfs.protos.lease_times import LEASE_S
 
 SAVE: Final = "save"
 PUBLISH: Final = "publish"
@@ -38,8 +37,8 @@ BY_RENAME: Final = "rename"
 SESSION_TTL_S: Final = 45
 #: Enough for a partition, a lease period and hundreds of files on a busy machine, but not for a session.
 WAIT_MAX_S: Final = 25.0
-#: For this long after a mount has failed, its leader has not yet revoked its leases and deleted their claims.
-_CLAIMED_S: Final = LEASE_S + LOGGED_S
+#: For this long after a mount has failed, its leader may not have ended its leases of 5 s and deleted their claims.
+_CLAIMED_S: Final = 5.0 + LOGGED_S
 NO_WAIT: Final = "nobody waits for a session to expire"
 WHOLE: Final = "a published checkpoint is whole"
 KEPT: Final = "a published checkpoint stays until the next one"
