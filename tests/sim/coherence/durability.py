@@ -13,7 +13,7 @@ from jepsen.checkers import trees
 from jepsen.history import INFO, OK, Operation
 from jepsen.workloads.trees import Program
 from keelfs.api.async_volume import AsyncVolume
-from keelfs.core import lost_changes, reads
+from keelfs.core import lost_changes
 from keelfs.protos.lease_times import LEASE_S
 from tests.sim.coherence.cluster import Cluster
 from tests.sim.coherence.hosts import pause
@@ -23,6 +23,7 @@ from tests.sim.world import Violation
 
 #: A lease period, and an election if the machine had the leader. A session lasts longer.
 WAIT_MAX_S = LEASE_S + 3
+_VOLUME = 1
 _CHANGES = 30  # in one directory
 
 
@@ -58,7 +59,6 @@ class Durability:
                 await self._change(directory, op, value)
             if rng.random() < 0.3:
                 await self._change(directory, trees.SYNC, [""])
-            self._cluster.last_writers["files"] = self._authors[directory]
             await pause(rng.uniform(0, 1))
 
     async def _change(self, directory: str, op: str, value: list) -> None:
@@ -71,6 +71,7 @@ class Durability:
             self._history.append(change := Operation(mount.number, 0, op, directory, value, None, kind, called_s, world.now))
             world.trace(str(change))
         self._numbers[id(change)] = mount.last_change
+        self._cluster.last_writers["files"] = mount
 
     async def _inherit_all(self) -> None:
         """Change the newest directory of each mount that dies."""
@@ -109,16 +110,21 @@ class Durability:
             if trees.check(history, coherent=False):
                 self._cluster.counts["reported losses"] += 1
                 await self._require_report(author, reader, directory, contents[0])
+            elif self._cluster.is_single_failure(author.died_s, author.died_s) and self._recorded(author):
+                raise Violation(f"L14: a single failure leaves no claim: client {author.number} is reported as lost")
 
     def _may_be_lost(self, change: Operation) -> bool:
         return self._cluster.may_have_lost(self._authors[change.key], change, self._numbers[id(change)])
 
+    def _recorded(self, mount: Mount) -> list[int]:
+        """Return the directories that are recorded as lacking changes of this mount."""
+        store = next(node for node in self._cluster.nodes if node.leads).server.store
+        return list(lost_changes.directories(store, _VOLUME, mount.session)) if mount.attaching.done() else []
+
     async def _require_report(self, author: Mount, reader: Mount, directory: str, names: list[str]) -> None:
         paths = [f"{directory}/{name}" for name in names] or ["/"]
         inodes = {(await reader.call(AsyncVolume.stat, path)).st_ino for path in paths}
-        store = next(node for node in self._cluster.nodes if node.leads).server.store
-        volume = reads.getattr(store, min(inodes)).volume
-        if inodes.isdisjoint(lost_changes.directories(store, volume, author.session)):
+        if inodes.isdisjoint(self._recorded(author)):
             raise Violation(f"L14: a loss is reported: no record names {directory} of client {author.number}")
 
 
