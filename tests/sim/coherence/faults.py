@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
+from collections.abc import Sequence
 from random import Random
 
 from keelfs.protos.lease_times import CLOCK_RATE_MAX, LEASE_S
@@ -17,6 +19,10 @@ from tests.sim.coherence.mounts import Mount
 
 def _all_addresses(cluster: Cluster) -> list[str]:
     return [node.name for node in cluster.nodes] + [host.address for host in cluster.hosts]
+
+
+def _leader(cluster: Cluster) -> Node | None:
+    return next((node for node in cluster.nodes if node.leads), None)
 
 
 def _cut(cluster: Cluster, name: str, others: list[str], rng: Random) -> str:
@@ -34,7 +40,7 @@ def kill(cluster: Cluster, node: Node, rng: Random) -> str:
 def lose_power(cluster: Cluster, node: Node, rng: Random) -> str:
     nodes = rng.sample(cluster.nodes, rng.randint(1, len(cluster.nodes)))
     for victim in nodes:
-        victim.kill(power_loss=rng)
+        cluster.lose_power(victim.host.machine, rng)
     return " ".join(victim.name for victim in nodes)
 
 
@@ -56,8 +62,9 @@ def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
 
 
 def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
-    """Cut a mount off for longer than a lease period, but less than a session's time to live. `node` may be killed too."""
-    address, network = rng.choice(cluster.mounts).host.address, cluster.network
+    """Cut a mount off for longer than a lease period, but less than a session's time to live. The leader may be killed too."""
+    address, network = _next_writer(cluster, rng, work="lock").host.address, cluster.network
+    node = _leader(cluster) or node
     cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
     network.cuts |= cuts
     if kills := rng.random() < 0.5:
@@ -102,16 +109,62 @@ def hand_over(cluster: Cluster, node: Node, rng: Random) -> str:
     return node.name
 
 
-def _next_writer(cluster: Cluster, rng: Random) -> Mount:
-    """Run the world until a mount has just written, so that a fault hits unsent changes. If none does, return any mount."""
-    cluster.last_writer = None
-    has_written = cluster.world.run_while(lambda: cluster.last_writer not in cluster.mounts, 1, rng.choice((0.0002, 0.01)))
-    return cluster.last_writer if has_written else rng.choice(cluster.mounts)
+def _next_writer(cluster: Cluster, rng: Random, mounts: Sequence[Mount] = (), work: str = "") -> Mount:
+    """Run until one of `mounts` has just done this work (see `Cluster.last_writers`). If none does, return any.
+
+    Files count only if the mount has not sent them to the log.
+    """
+    mounts, work = mounts or cluster.mounts, work or rng.choice(("files", "files", "files", "lock"))
+    cluster.last_writers.clear()
+
+    def is_due() -> bool:
+        writer = cluster.last_writers.pop(work, None)
+        if writer in mounts and (work != "files" or writer.has_unsent_changes):
+            found.append(writer)
+        return bool(found)
+
+    found: list[Mount] = []
+    cluster.world.run_while(lambda: not is_due(), 3, rng.choice((0.0002, 0.0002, 0.01)))
+    return rng.choice(found or mounts)
 
 
 def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
     cluster.replace_mount(mount := _next_writer(cluster, rng))
     return mount.host.address
+
+
+def lose_machine(cluster: Cluster, node: Node, rng: Random) -> str:
+    """The machine of a mount loses power, with its node if it has one."""
+    leader = _leader(cluster) or node
+    beside_leader = [mount for mount in cluster.mounts if mount.host.machine == leader.host.machine and rng.random() < 0.7]
+    host = _next_writer(cluster, rng, beside_leader).host
+    cluster.lose_power(host.machine, rng)
+    return host.address
+
+
+def lose_mount_and_leader(cluster: Cluster, node: Node, rng: Random) -> str:
+    """The double failure, unless the leader has the time to log what it holds."""
+    description, leader = lose_machine(cluster, node, rng), _leader(cluster) or node
+    cluster.world.run_until(cluster.world.now + rng.choice((0, 0, 0, rng.uniform(0, 3))))
+    return f"{description}, {rng.choice((kill, kill, cut_node, hand_over))(cluster, leader, rng)}"
+
+
+def cut_mount_with_leader(cluster: Cluster, node: Node, rng: Random) -> str:
+    """Leave a mount and the leader on the same side of a partition, often until the next leader has stopped waiting."""
+    side = [
+        _next_writer(cluster, rng, cluster.direct_mounts, rng.choice(("files", "free lock", "free lock"))).host.address,
+        (_leader(cluster) or node).name,
+    ]
+    others = [address for address in _all_addresses(cluster) if address not in side]
+    cluster.network.cuts |= {*itertools.product(side, others), *itertools.product(others, side)}
+    cluster.world.run_until(cluster.world.now + rng.choice((0, LEASE_S + 2.5, LEASE_S + 2.5)))
+    return " ".join(side)
+
+
+def slow_store(cluster: Cluster, node: Node, rng: Random) -> str:
+    """Uploads end at about the time at which the leader logs by itself, or later, or not at all."""
+    cluster.network.upload_s = rng.choice((1.2, 1.2, 2.0, math.inf))
+    return f"up to {cluster.network.upload_s} s"
 
 
 def mount_outage(cluster: Cluster, node: Node, rng: Random) -> str:
@@ -127,7 +180,7 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
     for victim in rng.sample(nodes, rng.randint(len(nodes) // 2 + 1, len(nodes))):
         action = rng.choice(("killed", "frozen", "cut off"))
         if action == "killed":
-            victim.kill(power_loss=rng)
+            cluster.lose_power(victim.host.machine, rng)
         elif action == "frozen":
             victim.host.freeze(True)
         else:
@@ -139,13 +192,23 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
 #: These faults last longer than a session's time to live, as does any fault that starts together with them.
 OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
-FAULTS += (kill_mount, outlast_lease, *OUTAGES)
+FAULTS += (
+    kill_mount,
+    outlast_lease,
+    *OUTAGES,
+    lose_machine,
+    lose_mount_and_leader,
+    cut_mount_with_leader,
+    slow_store,
+    slow_store,
+)
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 
 def heal(cluster: Cluster) -> None:
     cluster.network.cuts.clear()
     cluster.network.delays_s.clear()
+    cluster.network.upload_s = 0.0
     for node in cluster.nodes:
         if node.host.is_dead:
             node.start()
