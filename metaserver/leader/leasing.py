@@ -48,7 +48,9 @@ class Leasing:
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
         )
-        self.held: Final = HeldChanges(self._txn, leases, self.admission, tables.reservations, writes, resources.clock)
+        self.held: Final = HeldChanges(
+            self._txn, leases, self.admission, tables.reservations, tables.open_files, writes, resources.clock
+        )
         self.lessor: Final = Lessor(
             self._txn,
             leases,

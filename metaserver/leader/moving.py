@@ -97,7 +97,8 @@ class Moving:
 
     async def _log_step(self, op: Op) -> Result:
         # After the pause, the volume's changes are refused here, and the leader of its new group knows nothing of held ones.
-        if isinstance(op, LeaveVolume) and op.step == Leave.PAUSE and (logged := self._serving.leasing.held.hand_over()):
+        held = self._serving.leasing.held
+        if isinstance(op, LeaveVolume) and op.step == Leave.PAUSE and (logged := held.hand_over(op.volume)):
             await logged
         return await self._serving.writes.call(op)
 

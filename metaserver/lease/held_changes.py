@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import footprint, reads
-from keelfs.core.entry import Item, Result, SetClaims
+from keelfs.core.data import slice_allocations
+from keelfs.core.entry import ROOT, CommitSlices, Item, Result, SetClaims
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.tree.inode_creation import is_allocated
 from keelfs.core.txn import ReadTxn
@@ -29,6 +30,7 @@ from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.table import LeaseTable, leasable_through
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -44,10 +46,12 @@ CHANGES_MAX: Final = footprint.WINDOW_CHANGES
 SESSION_BYTES_MAX: Final = 32 << 20
 BYTES_MAX: Final = 256 << 20
 _OVERHEAD_BYTES: Final = 256  # of one held change
+_GROUP_BYTES: Final = 64  # each of a caller's groups counts for this much, which bounds the time for logging a journal
 
 _KINDS: Final = footprint.JOURNALED - {"run", "create_file"}
 #: Sets the numbers of changes apart from seqs, in tables that are keyed by seq.
 _NOT_A_SEQ: Final = 1 << 63
+_ALL: Final = 0  # used in place of a volume
 
 _log = get_logger(__name__)
 
@@ -56,6 +60,7 @@ class _Change(NamedTuple):
     number: int
     arrived_s: float
     raw: bytes
+    memory_bytes: int
     cost_bytes: int  # its part of the quota's window
 
 
@@ -84,6 +89,7 @@ class HeldChanges:
         table: LeaseTable,
         admission: Admission,
         reservations: Reservations,
+        open_files: OpenFiles,
         writes: Writes,
         clock: Callable[[], float],
     ) -> None:
@@ -91,10 +97,11 @@ class HeldChanges:
         self._table = table
         self._admission = admission
         self._reservations = reservations
+        self._open_files = open_files
         self._writes = writes
         self._clock = clock
         self._journals: dict[int, _Journal] = {}  # by session; none is empty
-        self._leaving_until_s = -math.inf
+        self._leaving_until_s: dict[int, float] = {}  # by volume, or _ALL
         self.memory_bytes = 0
 
     # --- early replies ---
@@ -120,7 +127,9 @@ class HeldChanges:
 
     def _may_reply(self, journal: _Journal, stream: Stream, now_s: float) -> bool:
         session = journal.session
-        if stream is not journal.stream or stream.ending is not None or session.closing or now_s < self._leaving_until_s:
+        if stream is not journal.stream or stream.ending is not None or session.closing:
+            return False
+        if (leaving := self._leaving_until_s) and now_s < max(leaving.get(key, -math.inf) for key in (_ALL, session.volume)):
             return False
         # An overdue change means that the log is stuck. This node may have lost its majority, and with it its office.
         is_overdue = journal.logged is not None or (bool(journal.changes) and now_s > journal.changes[0].arrived_s + HOLD_S)
@@ -138,18 +147,33 @@ class HeldChanges:
             return False
         if stream.guard is not None:
             stream.guard.check(request, kind)
-        wire.accept(request, kind)
-        cost_bytes, size = self._admission.growth.window_cost(session, request, kind), len(raw) + _OVERHEAD_BYTES
+        op = wire.accept(request, kind)
+        if isinstance(op, CommitSlices):
+            self._require_numbers(session, op)
+        elif kind == "create" and self._open_files.is_full(session.id, leased=True):
+            return False
+        cred = getattr(op, "cred", ROOT)
+        size = len(raw) + _OVERHEAD_BYTES + _GROUP_BYTES * (len(cred.groups) + len(cred.barring))
+        cost_bytes = self._admission.growth.window_cost(session, request, kind)
         is_full = len(journal.changes) >= CHANGES_MAX or journal.memory_bytes + size > SESSION_BYTES_MAX
         if is_full or self.memory_bytes + size > BYTES_MAX or journal.cost_bytes + cost_bytes > footprint.WINDOW_BYTES:
             return False
         if not self._is_leased(session.id, request, kind):
             return False
-        journal.changes.append(change := _Change(number, now_s, raw, cost_bytes))
+        journal.changes.append(change := _Change(number, now_s, raw, size, cost_bytes))
         self._count(journal, change, 1)
         self._journals[session.id] = journal
         journal.last = stream.frame.held = number
         return True
+
+    def _require_numbers(self, session: LiveSession, commit: CommitSlices) -> None:
+        """Raise FsError unless the slices may be committed. A mount's local state cannot check that."""
+        ranges, settings = slice_allocations.of_session(self._txn, session.id), reads.volume(self._txn, session.volume).settings
+        for new_slice in commit.slices:
+            if new_slice.slice and slice_allocations.range_of(ranges, new_slice.slice) is None:
+                raise FsError(errno.EINVAL, f"slice {new_slice.slice} is not allocated to the session")
+            if new_slice.slice and not (new_slice.joins or new_slice.data):
+                slice_allocations.require_in_store(settings, new_slice.slice)
 
     def _is_leased(self, session: int, request: meta_pb2.Request, kind: str) -> bool:
         """Whether the session's leases cover the inodes that a change names. Those that it has yet to create count too."""
@@ -165,9 +189,8 @@ class HeldChanges:
         return True
 
     def _count(self, journal: _Journal, change: _Change, by: int) -> None:
-        size = by * (len(change.raw) + _OVERHEAD_BYTES)
-        self.memory_bytes += size
-        journal.memory_bytes += size
+        self.memory_bytes += by * change.memory_bytes
+        journal.memory_bytes += by * change.memory_bytes
         journal.cost_bytes += by * change.cost_bytes
 
     # --- the mount's own requests ---
@@ -181,8 +204,10 @@ class HeldChanges:
         """Forget the changes that such a request has applied."""
         if (journal := self._journals.get(item.session)) is None or journal.logged is not None:
             return
-        if not isinstance(outcome, Result) or outcome.errno:
+        has_failed = not isinstance(outcome, Result) or outcome.errno
+        if has_failed or item.last_change >= journal.expected:
             journal.expected = 0
+        if has_failed:
             return
         # Ask the state, because a resent request gets the result of whichever request had its seq first.
         applied = reads.last_change(self._txn, item.session)
@@ -211,10 +236,11 @@ class HeldChanges:
                 self._submit(journal, journal.changes.popleft())
         return None if journal.logged.done() else journal.logged
 
-    def hand_over(self) -> asyncio.Future[None] | None:
-        """Like `logged`, for all sessions, because the leadership is about to end. Early replies pause until it has."""
-        self._leaving_until_s = self._clock() + LEASE_S  # a handover that has not happened by then has failed
-        waiting = list(filter(None, map(self.logged, list(self._journals))))
+    def hand_over(self, volume: int = _ALL) -> asyncio.Future[None] | None:
+        """Like `logged`, for the sessions of a volume that is about to get another leader. Early replies pause until it has."""
+        self._leaving_until_s[volume] = self._clock() + LEASE_S  # a handover that has not happened by then has failed
+        sessions = [number for number, journal in self._journals.items() if volume in (_ALL, journal.session.volume)]
+        waiting = list(filter(None, map(self.logged, sessions)))
         return asyncio.ensure_future(_all_of(waiting)) if waiting else None
 
     def log_for_mount(self, stream: Stream, request_id: int, ending_of: Callable[[ReplicationError], Ending]) -> None:

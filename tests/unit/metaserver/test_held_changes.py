@@ -14,6 +14,7 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.cluster import formats
 from keelfs.metaserver.lease import held_changes
+from keelfs.metaserver.session import open_files
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
@@ -140,8 +141,7 @@ async def test_held_changes_are_logged_before_the_server_stops(tmp_path):
 
 
 @pytest.mark.full
-async def test_held_changes_are_logged_before_the_leadership_is_transferred(tmp_path, monkeypatch):
-    monkeypatch.setattr(held_changes, "LEASE_S", 0)  # early replies pause after a change of the membership
+async def test_held_changes_are_logged_before_the_leadership_is_transferred(tmp_path):
     async with grown_cluster(tmp_path) as (first, second, _):
         await until(lambda: not first.server.leader_state.leases.any_grace())
         holder = await holder_at(first.harness, machine=FAR)
@@ -181,6 +181,32 @@ async def test_at_a_bound_the_mount_waits_for_the_log(harness, monkeypatch, boun
     assert await holder.is_held(holder.creation(b"h"))
 
 
+async def test_a_caller_with_many_groups_reaches_the_bound_sooner(harness):
+    holder = await holder_at(harness)
+    cred = {"groups": [1] * 65_000}
+    changes = [holder.numbered(setattr={"ino": holder.directory, "valid": 1, "mode": 0o755, "cred": cred}) for _ in range(10)]
+    assert [await holder.is_held(change) for change in changes] == [True] * 7 + [False] * 3
+
+
+async def test_a_request_that_only_claims_to_carry_held_changes_does_not_keep_them_out_of_the_log(harness, monkeypatch):
+    holder = await holder_at(harness)
+    assert await holder.is_held(holder.creation(b"f"))
+    assert not (await holder.change(mkdir={"parent": holder.root, "name": b"other"}, last_change=1 << 40)).errno
+    monkeypatch.setattr(held_changes, "HOLD_S", 0)
+    await holder.until(lambda: holder.logged == 1)
+
+
+async def test_the_move_of_a_volume_leaves_the_early_replies_of_others_alone(harness):
+    holder = await holder_at(harness)
+    held, volume = harness.server.leader_state.leasing.held, reads.inode(harness.server.store, holder.root).volume
+    assert await holder.is_held(holder.creation(b"f"))
+    assert held.hand_over(volume + 1) is None
+    assert await holder.is_held(holder.creation(b"g"))
+    await held.hand_over(volume)
+    assert logged_names(harness, holder) == [b"f", b"g"]
+    assert not await holder.is_held(holder.creation(b"h"))
+
+
 async def test_no_change_is_held_after_a_gap(harness):
     holder = await holder_at(harness)
     holder.creation(b"missing")
@@ -188,13 +214,17 @@ async def test_no_change_is_held_after_a_gap(harness):
     assert held_bytes(harness) == 0
 
 
-@pytest.mark.parametrize("flaw", ["not leased", "invalid name", "not journaled"])
-async def test_a_change_that_could_not_be_logged_gets_no_early_reply(harness, flaw):
+@pytest.mark.parametrize("flaw", ["not leased", "invalid name", "not journaled", "foreign slice", "too many open files"])
+async def test_a_change_that_could_not_be_logged_gets_no_early_reply(harness, monkeypatch, flaw):
     holder = await holder_at(harness)
+    file = ino_of(await holder.create(b"file", holder.directory))
+    monkeypatch.setattr(open_files, "HELD_MAX", 1 if flaw == "too many open files" else 99)
     change = {
         "not leased": lambda: holder.creation(b"f", parent=holder.root),
         "invalid name": lambda: holder.creation(b"x" * 5000),
         "not journaled": lambda: holder.numbered(allocate_ids={"kind": ops.INODE_IDS, "count": 1}),
+        "foreign slice": lambda: holder.numbered(commit_slices={"ino": file, "slices": [{"slice": 9, "size": 1, "len": 1}]}),
+        "too many open files": lambda: holder.creation(b"f"),
     }[flaw]()
     assert not await holder.is_held(change)
     assert held_bytes(harness) == 0

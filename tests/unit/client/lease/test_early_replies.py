@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import json
+import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,8 +19,9 @@ from keelfs.client.lease import batcher, packer
 from keelfs.core import keys
 from keelfs.metaserver.lease import held_changes
 from keelfs.metaserver.lease.held_changes import HeldChanges
+from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.client.kernel_calls import answer
+from tests.kit.client.kernel_calls import answer, close, write
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Scene, scene
@@ -180,6 +183,7 @@ async def test_larger_files_share_an_entry_of_the_log(both, monkeypatch):
 
 async def test_files_survive_a_store_that_hangs_and_their_pack_leaves_no_object(both, monkeypatch):
     objects, packs = set(both.store.objects), both.one.meta.router.journal.packer
+    monkeypatch.setattr(packer, "SLOW_S", 0)
     both.store.open.clear()
     for n in range(5):
         await both.one.write(f"d/{n}", SMALL[n:])
@@ -195,6 +199,37 @@ async def test_files_survive_a_store_that_hangs_and_their_pack_leaves_no_object(
     await later
     await until(lambda: len(set(both.store.objects) - objects) == 1 and both.store.puts >= 3, "only the later file's object")
     assert await both.two.read("d/later") == SMALL
+
+
+async def test_a_handover_does_not_make_the_mount_blame_the_store(both):
+    await both.one.write("d/f", SMALL)
+    await both.harness.server.leader_state.leasing.held.hand_over()
+    await until(lambda: not len(both.one.meta.router.journal))
+    assert not both.one.meta.router.journal.packer.is_paused
+    assert await both.two.read("d/f") == SMALL
+
+
+async def test_a_close_fails_if_its_blocks_are_in_a_store_that_the_volume_has_left(tmp_path):
+    """Regression: it got an early reply, and the log then refused the commit and the changes after it."""
+    async with scene(tmp_path, sets_aside=True) as both, both.harness.admin_stub() as stub:
+
+        async def change(**settings):
+            changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(settings)))
+            return json.loads(changed.settings_json)
+
+        one = both.one
+        await one.mkdir("d")
+        await one.write("d/f", SMALL)
+        await one.sync()
+        ino, puts = await one.ino("d/f"), both.store.puts
+        opened = await answer(one.fs.io.open(ino, os.O_WRONLY, USER))
+        await write(one.fs, ino, opened.fh, 0, bytes(4 << 20))
+        await until(lambda: both.store.puts > puts)
+        moved = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
+        await change(slices_min=moved["store_since"])
+        await one.take("d")
+        with pytest.raises(FsError, check=lambda error: error.errno == errno.EIO):
+            await close(one.fs, ino, opened.fh)
 
 
 async def test_files_that_a_nearly_full_quota_has_admitted_survive_their_mount(both):
