@@ -340,7 +340,8 @@ class ClusterReplicator:
         return math.inf if is_refused or self._options.name not in self.membership else self._node.alone_s()
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
-        await self._prepare_handover()  # the change may remove this node
+        if self._ends_own_vote(change):
+            await self._prepare_handover()
         changed: Membership = await self._request(lambda call: self._node.change(change, call, force=force))
         return changed
 
@@ -348,6 +349,12 @@ class ClusterReplicator:
         await self._prepare_handover()
         leader: str = await self._request(lambda call: self._node.transfer(name, call))
         return leader
+
+    def _ends_own_vote(self, change: Callable[[Membership], Membership]) -> bool:
+        try:
+            return self._options.name not in change(self.membership).voters
+        except ReplicationError:  # the node will refuse it
+            return False
 
     async def _prepare_handover(self) -> None:
         if (prepared := self.before_handover()) is not None:

@@ -1,4 +1,7 @@
-"""A mount that holds back a write, and all requests after it, while a file exists; see `Process.patch`."""
+"""A mount that holds back a write, and all requests after it, while a file exists; see `Process.patch`.
+
+The write still gets its early reply, so its call returns.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from keelfs.client.session.session import Session
 
 
 def held_by(gate: Path) -> bytes:
-    """Data that the mount does not send while `gate` exists."""
+    """Data that the mount does not write back while `gate` exists."""
     return b"<held by %s>" % bytes(gate)
 
 

@@ -23,6 +23,7 @@ from tests.kit.real import bursts
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import DEADLINE_S, wait_for
+from tests.pairs import slow_mount
 
 pytestmark = [pytest.mark.full, pytest.mark.leases]
 
@@ -133,12 +134,26 @@ def test_writes_to_a_synchronous_mount_survive_its_crash(leasing: Cluster) -> No
         os.close(writer)
 
 
+def test_early_replies_go_on_after_nodes_have_joined(home: Path) -> None:
+    """Regression: each change of the membership paused them for a lease period, as if the leader were leaving."""
+    with ThreadPoolExecutor(1) as program, Cluster(home, 3) as cluster:
+        cluster.mount_patch = slow_mount.__name__
+        (folder := cluster.start_mounted() / "d").mkdir()
+        (gate := home / "gate").touch()
+        try:
+            program.submit((folder / "link").symlink_to, slow_mount.held_by(gate).decode()).result(DEADLINE_S)
+        finally:
+            gate.unlink()
+
+
 def test_umount_fails_if_the_mount_is_killed_before_it_has_stored_everything(home: Path) -> None:
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.mount_patch = slow_mount.__name__
         cluster.start_mounted()
         (cluster.mountpoint / "d").mkdir()
+        (gate := home / "gate").touch()
+        (cluster.mountpoint / "d" / "link").symlink_to(slow_mount.held_by(gate).decode())
         cluster.server.send_signal(signal.SIGSTOP)
-        os.chmod(cluster.mountpoint / "d", 0o700)
         unmounting = pool.submit(cluster.keelfs, "umount", cluster.mountpoint, check=False)
         wait_for(lambda: f" {cluster.mountpoint} " not in Path("/proc/self/mountinfo").read_text(), "the unmount")
         cluster.kill_mount("mnt")
