@@ -11,7 +11,7 @@ import pytest
 from tests.kit.real.held_mounts import Held
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import wait_for
-from tests.pairs import slow_mount
+from tests.pairs import patient_leader, slow_mount
 from tests.pairs.events import Event, another_raft_group, failover, killed_server
 from tests.pairs.place import Stage
 
@@ -31,7 +31,7 @@ def takeover(stage: Stage) -> list[Path]:
         pytest.param({}, [killed_server], id="restart"),
         pytest.param({"nodes": 3}, [failover], id="failover"),
         pytest.param({"takeover": True}, [killed_server, takeover], id="takeover"),
-        pytest.param({"raft_groups": 2}, [another_raft_group], id="groups"),
+        pytest.param({"raft_groups": 2}, [killed_server, another_raft_group], id="groups"),
     ],
 )
 def test_two_late_writes_do_not_conflict_across_a_leader_change(
@@ -39,6 +39,8 @@ def test_two_late_writes_do_not_conflict_across_a_leader_change(
 ) -> None:
     with Stage(home, **options) as stage:
         stage.cluster.mount_patch = slow_mount.__name__
+        for server in stage.cluster.nodes.values():
+            server.patch = patient_leader.__name__
         stage.start()
         here, there = (top / "leased" / "file" for top in stage.tops)
         here.parent.mkdir()
@@ -49,7 +51,7 @@ def test_two_late_writes_do_not_conflict_across_a_leader_change(
             gate.touch()
             with here.open("r+b") as file:
                 file.write(slow_mount.held_by(gate))
-        events[0](stage)  # it ends the lease
+        events[0](stage)  # it ends the lease, and the leader forgets both writes
         first.unlink()
         wait_for(lambda: there.read_bytes() == slow_mount.held_by(first), "the first late write")
         for event in events:
