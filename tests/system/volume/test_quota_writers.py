@@ -172,13 +172,17 @@ def test_leaseholders_fill_a_user_quota_exactly_across_a_failover(home: Path) ->
                 written[folder.name] = as_user(ALICE, partial(add_files, folder, 20))
                 assert cluster.holder(folder / "19"), folder
 
+        def add_one_more() -> None:
+            for folder in (top / f"before-{top.name}" for top in tops):
+                number = written[folder.name]
+                assert as_user(ALICE, partial((folder / str(number)).write_text, f"{folder.name}/{number}")) > 0
+                written[folder.name] += 1
+
         add_under_leases("before")
         leader = cluster.leader()
-        cluster.freeze(leader)  # so the mounts acknowledge changes that reach no server
-        for top in tops:
-            folder = top / f"before-{top.name}"
-            assert as_user(ALICE, partial((folder / "20").write_text, f"{folder.name}/20")) > 0
-            written[folder.name] += 1
+        add_one_more()  # the leader may only hold these
+        cluster.freeze(leader)
+        add_one_more()  # these get no early reply, and wait for the next leader
         cluster.kill(leader)
         cluster.nodes[leader].start()
         cluster.healthy()
