@@ -421,8 +421,10 @@ class Cluster:
 
     def evict(self, mount: str) -> None:
         """End the session of a mount at once."""
-        [session] = [session for session in self.status()["sessions"] if f":{self.home / mount} (" in session["client"]]
-        self.keelfs("client", "evict", self.url, session["session"])
+        with self.admin(self.leader() if self.founded else "") as leader:
+            sessions = leader.of_volume(VOLUME).status().sessions
+        [number] = [session.session for session in sessions if f":{self.home / mount} (" in session.client]
+        self.keelfs("client", "evict", self.url, number)
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""
