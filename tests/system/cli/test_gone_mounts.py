@@ -44,7 +44,7 @@ def locked(path: Path) -> Iterator[None]:
             os.close(fd)
 
 
-def work_in_bulk(directory: Path) -> None:
+def fill_under_a_lease(directory: Path) -> None:
     directory.mkdir()
     for number in range(300):
         (directory / str(number)).touch()
@@ -53,7 +53,7 @@ def work_in_bulk(directory: Path) -> None:
 @pytest.mark.parametrize("traits", [Trait.NONE, Trait.TOKEN | Trait.UNSEEN], ids=["plain", "pod"])
 def test_mounting_again_frees_the_locks_and_claims_of_a_killed_mount(site: Cluster, traits: Trait) -> None:
     name = f"killed{traits.value}"
-    work_in_bulk(directory := site.mount(name, traits=traits) / name)
+    fill_under_a_lease(directory := site.mount(name, traits=traits) / name)
     with locked(directory / "lock"):
         (directory / "last").touch()
         site.kill_mount(name)
@@ -102,7 +102,7 @@ def sessions_of(site: Cluster, name: str) -> int:
 
 
 def test_an_unmount_during_a_pause_of_the_servers_ends_its_session(site: Cluster) -> None:
-    work_in_bulk(directory := site.mount("paused", traits=Trait.NONE) / "paused")
+    fill_under_a_lease(directory := site.mount("paused", traits=Trait.NONE) / "paused")
     subprocess.run(["sync", directory], check=True)
     assert sessions_of(site, "paused")
     site.freeze("n1")

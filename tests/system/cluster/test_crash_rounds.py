@@ -1,6 +1,6 @@
 """kill -9 of server and client at random moments under load: acknowledged changes survive, and no change is half done.
 
-The mount has no leases: with them, changes that were not synced may be lost with the client (jepsen's crash-order checks that).
+The mount has no leases: with them, changes that were not synced may be lost when both die (see jepsen's crash-order).
 """
 
 from __future__ import annotations

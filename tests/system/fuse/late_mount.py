@@ -1,4 +1,4 @@
-"""Patches a mount to close idle volumes after a second, and to SIGSTOP itself once before it writes LATE back.
+"""Patches a mount to close idle volumes after a second, and to SIGSTOP itself once before it sends LATE to the leader.
 
 See `Process.patch`.
 """
@@ -7,22 +7,20 @@ from __future__ import annotations
 
 import os
 import signal
-from typing import Any
 
 from keelfs.client.junctions import volumes
-from keelfs.client.session.sender import RequestSender
-from keelfs.protos import meta_pb2 as pb
+from keelfs.client.lease.early_replies import EarlyReplies
 
 LATE = b"written too late"
 
 
 def patch() -> None:
     vars(volumes).update(IDLE_S=1.0, _IDLE_CHECK_S=0.1)
-    write_back, stops = RequestSender.write_back, [signal.SIGSTOP]
+    send, stops = EarlyReplies.send, [signal.SIGSTOP]
 
-    def stop_first(self: RequestSender, request: pb.Request) -> Any:
-        if stops and LATE in request.SerializeToString():
+    def stop_first(self: EarlyReplies, number: int, change: bytes) -> None:
+        if stops and LATE in change:
             os.kill(os.getpid(), stops.pop())
-        return write_back(self, request)
+        send(self, number, change)
 
-    RequestSender.write_back = stop_first  # type: ignore[method-assign]
+    EarlyReplies.send = stop_first  # type: ignore[method-assign]

@@ -26,6 +26,7 @@ from tests.kit.real import low_limits
 from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, Mortal, attach, is_locked, mounted
 from tests.kit.waiting import let_pass, wait_for
+from tests.pairs import slow_mount
 from tests.system.fuseclient.takeover.kill_points import CASES, PACKED, Case, batch, die_at_steps, refused_batch
 from tests.system.fuseclient.takeover.programs import work_while_killed
 
@@ -138,19 +139,24 @@ def test_unmapping_a_file_of_an_unreachable_volume_eventually_releases_its_lock(
 
 
 @pytest.mark.leases
-def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluster) -> None:
-    name = attach(two_groups)
+def test_an_unmount_right_after_a_takeover_stores_the_changes(
+    two_groups: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, gate = attach(two_groups), tmp_path / "gate"
+    monkeypatch.setattr(two_groups, "mount_patch", slow_mount.__name__)
     with mounted(mount := Held(two_groups, "ending")):
         (here := mount.path / name / "d").mkdir()
         for number in range(20):
             (here / str(number)).write_text("before")
         assert two_groups.holder(here / "19")
-        with ThreadPoolExecutor() as threads, frozen(two_groups.group_pid("n1", 2)):
-            threads.submit((here / "f").write_text, "under the lease").result(60)
+        gate.touch()
+        (here / "f").write_bytes(slow_mount.held_by(gate))
+        with frozen(two_groups.group_pid("n1", 2)):
             mount.crash()
+            gate.unlink()
             subprocess.run(["umount", mount.path], check=True, timeout=60)
         assert two_groups.mounts.pop(mount.name).wait() == 0
-        assert (two_groups.mountpoint / name / "d/f").read_text() == "under the lease"
+        assert (two_groups.mountpoint / name / "d/f").read_bytes() == slow_mount.held_by(gate)
         two_groups.mount(mount.name, "--state-dir", mount.state)
 
 
