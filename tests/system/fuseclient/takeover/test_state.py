@@ -206,13 +206,14 @@ def waits_in(pid: int, *functions: str) -> bool:
 
 @pytest.mark.full
 @pytest.mark.leases
-def test_changes_are_written_back_after_a_pause_longer_than_the_lease_period(held: Held) -> None:
+def test_other_mounts_go_on_during_a_pause_longer_than_the_lease_period(held: Held) -> None:
     (held.path / "late").mkdir()
     (held.path / "late" / "mine").write_bytes(b"x" * 10_000)
-    with ThreadPoolExecutor(1) as program, held.pause():
-        os.listdir(held.cluster.mountpoint / "late")  # waits until the lease is revoked
-        program.submit((held.cluster.mountpoint / "late" / "theirs").touch)  # waits for the next worker
-    assert (held.cluster.mountpoint / "late" / "mine").read_bytes() == b"x" * 10_000
+    there = held.cluster.mountpoint / "late"
+    with held.pause():
+        assert (there / "mine").read_bytes() == b"x" * 10_000  # waits until the lease is revoked
+        (there / "theirs").touch()
+    assert (there / "mine").read_bytes() == b"x" * 10_000
     assert sorted(os.listdir(held.path / "late")) == ["mine", "theirs"]
 
 
