@@ -24,6 +24,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.data import slice_allocations
 from keelfs.core.entry import ROOT, CommitSlices, Item, Result, SetClaims
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.settings import parse_settings
 from keelfs.core.tree.inode_creation import is_allocated
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.admission import Admission
@@ -168,12 +169,13 @@ class HeldChanges:
 
     def _require_numbers(self, session: LiveSession, commit: CommitSlices) -> None:
         """Raise FsError unless the slices may be committed. A mount's local state cannot check that."""
-        ranges, settings = slice_allocations.of_session(self._txn, session.id), reads.volume(self._txn, session.volume).settings
+        ranges = slice_allocations.of_session(self._txn, session.id)
         for new_slice in commit.slices:
             if new_slice.slice and slice_allocations.range_of(ranges, new_slice.slice) is None:
                 raise FsError(errno.EINVAL, f"slice {new_slice.slice} is not allocated to the session")
-            if new_slice.slice and not (new_slice.joins or new_slice.data):
-                slice_allocations.require_in_store(settings, new_slice.slice)
+        if uploaded := [one.slice for one in commit.slices if one.slice and not (one.joins or one.data)]:
+            settings = parse_settings(reads.volume(self._txn, session.volume).settings_json)
+            slice_allocations.require_in_store(settings, min(uploaded))
 
     def _is_leased(self, session: int, request: meta_pb2.Request, kind: str) -> bool:
         """Whether the session's leases cover the inodes that a change names. Those that it has yet to create count too."""

@@ -198,7 +198,7 @@ async def test_a_request_that_only_claims_to_carry_held_changes_does_not_keep_th
 
 async def test_the_move_of_a_volume_leaves_the_early_replies_of_others_alone(harness):
     holder = await holder_at(harness)
-    held, volume = harness.server.leader_state.leasing.held, reads.inode(harness.server.store, holder.root).volume
+    held, volume = harness.server.leader_state.leasing.held, reads.getattr(harness.server.store, holder.root).volume
     assert await holder.is_held(holder.creation(b"f"))
     assert held.hand_over(volume + 1) is None
     assert await holder.is_held(holder.creation(b"g"))
