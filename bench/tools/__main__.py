@@ -69,7 +69,7 @@ def compare(options: argparse.Namespace) -> None:
     )
     options.minio = find_minio(settings)
     workloads = [workload for workload in TOOLS if workload.tool in options.parts]
-    conditions = f"Rounds: {options.rounds}. {costs.DISTANCES}\n{peers.versions(options, juicefs)}"
+    conditions = f"Rounds: {options.rounds}. Scale: {options.scale:g}. {costs.DISTANCES}\n{peers.versions(options, juicefs)}"
     rounds: dict[str, list[list[costs.Cost]]] = {name: [] for name in options.systems}
     with costs.inputs_for(workloads, settings) as inputs:
         for _, name in interleaved(options.systems, options.rounds):
