@@ -81,7 +81,8 @@ class Router:
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         last_change = self.state.inode(ino).version if ino in self.state.inodes else self.held.gate
-        return self.journal.batcher.closing(ino) or self.journal.confirmed(last_change)
+        logged, confirmed = self.journal.batcher.closing(ino), self.journal.confirmed(last_change)
+        return asyncio.ensure_future(_both(logged, confirmed)) if logged and confirmed else logged or confirmed
 
     def released(self, ino: int) -> None:
         self.journal.batcher.released(ino)
@@ -538,6 +539,11 @@ class Router:
         future: _Answer = self._loop.create_future()
         future.set_exception(Refusal(number, detail))
         return future
+
+
+async def _both(first: Awaitable[None], second: Awaitable[None]) -> None:
+    await first
+    await second
 
 
 def _ino_of(answer: _Answer) -> int:

@@ -9,6 +9,7 @@ import json
 import os
 import random
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -16,6 +17,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease import batcher, packer
+from keelfs.client.lease.batch import Batch
 from keelfs.core import keys
 from keelfs.metaserver.lease import held_changes
 from keelfs.metaserver.lease.held_changes import HeldChanges
@@ -161,6 +163,21 @@ async def test_at_the_leaders_bound_a_call_waits_for_the_log(both, monkeypatch):
         await both.one.write(path, data)
         assert path.removeprefix("d/").encode() in both.at_server("d")
     assert {path: await both.two.read(path) for path in FILES} == FILES
+
+
+async def test_the_close_of_a_replacing_file_waits_for_its_data_and_not_only_for_its_create(both, monkeypatch):
+    one, journal, session = both.one, both.one.meta.router.journal, both.one.meta.session
+    await one.write("d/f", SMALL)
+    await one.unlink("d/f")
+    await one.sync()
+    monkeypatch.setattr(batcher, "WRITE_BACK_S", 3600)
+    attr, opened = await answer(one.fs.io.create(await one.ino("d"), b"f", 0o644, 0, os.O_WRONLY, USER))
+    monkeypatch.setattr(held_changes, "BYTES_MAX", 0)
+    monkeypatch.setattr(Batch, "request", lambda batch: None)  # as if too much data had spilled for a run
+    monkeypatch.setattr(session, "_limits", replace(session._limits, in_flight_requests=1))
+    await write(one.fs, attr.ino, opened.fh, 0, SMALL)
+    await close(one.fs, attr.ino, opened.fh)
+    assert journal.is_confirmed(journal.last)
 
 
 async def test_a_larger_file_is_stored_before_its_close_returns(both):
