@@ -34,7 +34,7 @@ EXCEPTIONS: Final = (
         Trait.UNSEEN,
         "the test has a difference from 'Programs that the mount cannot see' in docs/reference/filesystem.md",
         """test_fuse_beside_local test_fuse_posix_ test_fuse_set_id test_fuse_privileges test_acls_through_the_pyfuse3
-        volume/test_warmup.py
+        volume/test_warmup.py test_api_beside_mount
         """,
     ),
     (
