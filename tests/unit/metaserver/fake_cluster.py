@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from keelfs.base.process_ids import machine_number
+from keelfs.core.cluster import formats
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
@@ -204,7 +205,8 @@ class FakeReplicator:
 
     def progress(self):
         last = len(self.log.entries)
-        return {name: PeerProgress(True, last, machine=machine_number()) for name in self.log.nodes if name != self.name}
+        peer = PeerProgress(True, last, state_format=formats.NEWEST, machine=machine_number())
+        return {name: peer for name in self.log.nodes if name != self.name}
 
     async def save_image(self):
         raise Refused(16, "no state images here")

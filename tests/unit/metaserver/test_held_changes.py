@@ -156,7 +156,6 @@ async def test_held_changes_are_logged_before_the_leadership_is_transferred(tmp_
 async def test_a_leader_whose_log_is_stuck_stops_giving_early_replies(tmp_path, monkeypatch):
     """The mount and its leader are on the same side of a partition."""
     async with fake_cluster.cluster(tmp_path) as cluster:
-        await cluster.leader_state("n1").writes.call(ops.RaiseFormat(formats.NEWEST))
         holder = await holder_at(cluster["n1"], machine=FAR)
         cluster.log.quorum = False
         assert await holder.is_held(holder.creation(b"f"))

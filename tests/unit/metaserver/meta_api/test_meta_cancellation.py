@@ -55,6 +55,7 @@ async def test_calls_that_time_out_behind_a_claim_neither_block_others_nor_take_
         holder = await mount(leader)
         await holder.mkdir(b"leased")
         await holder.close()
+        leader.server.leader_state.leases.revoke_incomplete(holder.attached.session)  # its claim stays, as after a failover
         await meta.MkDir("first")
         stream, patient = stream_of_calls(leader), meta.MkDir("leased/wanted")
         await until(lambda: leader.server.leader_state.leases.claims.blocking_s(holder.attached.session))
