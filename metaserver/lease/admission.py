@@ -50,6 +50,7 @@ from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey, leasable_through
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
@@ -194,20 +195,25 @@ class Admission:
             return True
         # No lease conflicts, but the holder of a revoked lease may have unsent changes, such as the creation of a lock file
         # (invariant L10). So wait for that session. A change that opens a file must not wait here, because its client reports
-        # no closed files while an open is unanswered. `refusal_by_claim` makes the client retry such a change instead.
+        # no closed files while an open is unanswered. `refusal` makes the client retry such a change instead.
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
             table.claims.wait(blocker, stream, partial(again, False), request.id)
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 
-    def refusal_by_claim(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
-        """Return the error for a change that a claim blocks and that cannot wait at the leader, or None.
-
-        This applies to changes from a journal and to changes that open a file. The client resends them.
-        """
+    def refusal(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
+        """Return the error for a change that is about to be logged, but meets the work of another mount, or None."""
+        # Changes from a journal and changes that open a file cannot wait for a claim at the leader. The client resends them.
         if (request.at_ns or kind in _OPENING) and self._blocker(stream, request, kind):
             return FsError(errno.EAGAIN if request.at_ns else errno.EINPROGRESS, "another mount may have unsent changes here")
-        return None
+        # The mount accepted this change under a lease, or before its session expired. Without this check, a late change could
+        # overwrite what another mount has done since (invariant L4).
+        return self.conflict(stream.session, request, kind) if request.at_ns or request.seen else None
+
+    def begin_growth(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
+        """Call `growth.begin` if the stream is restricted. This must be the last check, because it reserves."""
+        if stream.guard is not None:
+            self.growth.begin(session, stream.guard.subtree, request, kind)
 
     def was_blocked_after(self, session: int, seq: int) -> bool:
         """Whether a claim has blocked one of the session's changes after `seq`.

@@ -21,10 +21,9 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import footprint, reads
-from keelfs.core.data import slice_allocations
 from keelfs.core.entry import ROOT, CommitSlices, Item, Result, SetClaims
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.settings import parse_settings
+from keelfs.core.ops import commit_slices
 from keelfs.core.tree.inode_creation import is_allocated
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.admission import Admission
@@ -150,8 +149,8 @@ class HeldChanges:
             stream.guard.check(request, kind)
         op = wire.accept(request, kind)
         if isinstance(op, CommitSlices):
-            self._require_numbers(session, op)
-        elif kind == "create" and self._open_files.is_full(session.id, leased=True):
+            commit_slices.require_numbers(self._txn, session.id, session.volume, op.slices)  # which a mount cannot check
+        elif self._open_files.refusal(session.id, op, leased=True) is not None:
             return False
         cred = getattr(op, "cred", ROOT)
         size = len(raw) + _OVERHEAD_BYTES + _GROUP_BYTES * (len(cred.groups) + len(cred.barring))
@@ -166,16 +165,6 @@ class HeldChanges:
         self._journals[session.id] = journal
         journal.last = stream.frame.held = number
         return True
-
-    def _require_numbers(self, session: LiveSession, commit: CommitSlices) -> None:
-        """Raise FsError unless the slices may be committed. A mount's local state cannot check that."""
-        ranges = slice_allocations.of_session(self._txn, session.id)
-        for new_slice in commit.slices:
-            if new_slice.slice and slice_allocations.range_of(ranges, new_slice.slice) is None:
-                raise FsError(errno.EINVAL, f"slice {new_slice.slice} is not allocated to the session")
-        if uploaded := [one.slice for one in commit.slices if one.slice and not (one.joins or one.data)]:
-            settings = parse_settings(reads.volume(self._txn, session.volume).settings_json)
-            slice_allocations.require_in_store(settings, min(uploaded))
 
     def _is_leased(self, session: int, request: meta_pb2.Request, kind: str) -> bool:
         """Whether the session's leases cover the inodes that a change names. Those that it has yet to create count too."""
@@ -271,9 +260,9 @@ class HeldChanges:
         try:
             if stream.guard is not None:
                 stream.guard.check(request, kind)
-                self._admission.growth.begin(session, stream.guard.subtree, request, kind)
-            if (refusal := self._admission.conflict(session.id, request, kind)) is not None:
+            if (refusal := self._admission.refusal(stream, request, kind)) is not None:
                 raise refusal
+            self._admission.begin_growth(session, stream, request, kind)
             item = wire.item_of(request, wire.accept(request, kind), session.id, 0, 0)
         except FsError as error:
             done(Result(error.errno, error.detail))

@@ -53,7 +53,6 @@ from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
 from keelfs.metaserver.session.invalidations import changes_data
 from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
-from keelfs.metaserver.session.open_files import too_many_open
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -268,27 +267,23 @@ class LoggedChanges:
 
         A refusal may also be raised as FsError.
         """
-        op, refusal = item.op, None
-        if (claim_refusal := self.admission.refusal_by_claim(stream, request, kind)) is not None:
-            return claim_refusal
-        # The mount accepted this change under a lease, or before its session expired. Without this check, a late change could
-        # overwrite what another mount has done since (invariant L4).
-        if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:
-            return conflict
+        op = item.op
+        if (refusal := self.admission.refusal(stream, request, kind)) is not None:
+            return refusal
         # Write-back changes, which have `at_ns`, skip this check. If a journal uses the name `.snapshots`, it means an ordinary
         # entry that predates the directory's snapshots and hides them.
         if not item.at_ns and read_only.may_concern(op) and (result := _answer_in_snapshot(self.queries, session, op)):
             return result
-        if machine.OPS[type(op)].opens:
-            refusal = too_many_open() if self.queries.open_files.is_full(item.session, leased=item.at_ns != 0) else None
-        elif type(op) is SetLock and op.type != F_UNLCK:
+        if (refusal := self.queries.open_files.refusal(item.session, op, leased=item.at_ns != 0)) is not None:
+            return refusal
+        if type(op) is SetLock and op.type != F_UNLCK:
             refusal = too_many_locks() if self.locks.is_full(item.session) else None
         elif type(op) is AllocateIds:
             refusal = stream.budget.take_numbers(op.count)
         elif not item.at_ns and (slices := _new_slices(op)):
             refusal = self.deletes.refusal(stream.volume, self.queries.txn, name_of(session.identity), slices)
-        if refusal is None and stream.guard is not None:
-            self.admission.growth.begin(session, stream.guard.subtree, request, kind)
+        if refusal is None:
+            self.admission.begin_growth(session, stream, request, kind)
         return refusal
 
     def _submit(

@@ -18,7 +18,9 @@ from itertools import chain, count
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.core.entry import Op
 from keelfs.core.errors import FsError
+from keelfs.core.machine import OPS
 from keelfs.protos.session_limits import HELD_MAX
 
 #: The lower limit per session that applies while its identity is at its limit.
@@ -110,6 +112,10 @@ class OpenFiles:
         """
         limit = RESTRICTED_MAX if session in self._restricted and not leased else HELD_MAX
         return len(self._by_session.get(session, ())) >= limit
+
+    def refusal(self, session: int, op: Op, *, leased: bool) -> FsError | None:
+        """Return the error for a change that would open a file beyond the session's limit, or None."""
+        return too_many_open() if OPS[type(op)].opens and self.is_full(session, leased=leased) else None
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
         """Apply or lift RESTRICTED_MAX for these sessions.

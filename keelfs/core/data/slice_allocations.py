@@ -55,10 +55,7 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes,
     for use in uses:
         number = use.slice
         if not first <= number <= last:
-            allocation = range_of(codec.decode_ranges(value), number)
-            if allocation is None:
-                raise FsError(errno.EINVAL, f"slice {number} is not allocated to the session")
-            first, last = allocation
+            first, last = require_range(codec.decode_ranges(value), number)
         if use.joins and txn.get(keys.pending_deletion(number)) is not None:
             raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
         key = keys.slice_uses(slice_uses.page_of(number, first, last))
@@ -89,6 +86,13 @@ def has_page(ranges: Ranges, last: int) -> bool:
 def range_of(ranges: Ranges, number: int) -> tuple[int, int] | None:
     index = bisect_left(ranges, number, key=_last)
     return ranges[index] if index < len(ranges) and ranges[index][0] <= number else None
+
+
+def require_range(ranges: Ranges, number: int) -> tuple[int, int]:
+    """Like `range_of`, but raises EINVAL if there is none."""
+    if (allocation := range_of(ranges, number)) is None:
+        raise FsError(errno.EINVAL, f"slice {number} is not allocated to the session")
+    return allocation
 
 
 def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection[int]) -> None:

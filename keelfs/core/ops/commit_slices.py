@@ -28,7 +28,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from keelfs.core import keys
+from keelfs.core import keys, reads
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import digests, encoding, extents, slice_allocations
 from keelfs.core.data.extents import SliceRef
@@ -52,6 +52,7 @@ from keelfs.core.model import (
     Inode,
     StateSettings,
 )
+from keelfs.core.settings import parse_settings
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -87,9 +88,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
             raise
         return apply(txn, ctx, replace(op, slices=rest))
     if settings.slices_min:
-        for new_slice in op.slices:
-            if new_slice.slice and not (new_slice.joins or new_slice.data):
-                slice_allocations.require_in_store(settings, new_slice.slice)
+        _require_in_store(settings, op.slices)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(new_slice.chunk * CHUNK_BYTES + new_slice.pos < inode.size for new_slice in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
@@ -110,7 +109,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     for slice_id, data in layout.inline.items():
         txn.put(keys.inline(slice_id), data)
     for new_slice in slices:
-        if new_slice.digests and new_slice.slice and not (new_slice.joins or new_slice.data):
+        if new_slice.digests and _is_uploaded(new_slice):
             digests.record(txn, inode.volume, new_slice.slice, new_slice.size, new_slice.digests)
             _record_class(txn, ctx, inode.volume, new_slice)
     slice_allocations.write(txn, pages)
@@ -121,6 +120,26 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         put_chunk(txn, inode, index, value)
     contents.write(txn, ctx, update)
     return Result(0, "", update.inode)
+
+
+def require_numbers(txn: ReadTxn, session: int, volume: int, slices: Sequence[NewSlice]) -> None:
+    """Raise the FsError with which `apply` would refuse the numbers of these slices, whatever is committed before them."""
+    ranges = slice_allocations.of_session(txn, session)
+    for new_slice in slices:
+        if new_slice.slice:
+            slice_allocations.require_range(ranges, new_slice.slice)
+    if any(map(_is_uploaded, slices)):
+        _require_in_store(parse_settings(reads.volume(txn, volume).settings_json), slices)
+
+
+def _require_in_store(settings: StateSettings, slices: Sequence[NewSlice]) -> None:
+    for new_slice in filter(_is_uploaded, slices):
+        slice_allocations.require_in_store(settings, new_slice.slice)
+
+
+def _is_uploaded(new_slice: NewSlice) -> bool:
+    """Whether the slice brings new objects."""
+    return bool(new_slice.slice) and not (new_slice.joins or new_slice.data)
 
 
 def write_whole(
