@@ -360,7 +360,7 @@ class Cluster:
                 verdicts = {group: judge(self.view(group)) for group in self.raft_groups}
             except ClientError as error:
                 return [str(error)]
-            return [f"Raft group {group}: {problem}" for group, verdict in verdicts.items() for problem in verdict.problems]
+            return [f"Raft group {group}: {problem}" for group, verdict in verdicts.items() for problem in verdict.faults]
 
         try:
             wait_for(lambda: not problems(), "a healthy cluster", TIMEOUT_S)

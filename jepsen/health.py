@@ -234,7 +234,7 @@ def _test_fault(cluster: Cluster, fault: Injector) -> Outcome:
         return bool(parts) and all(findings_about(verdict, part) for part in parts)
 
     def is_ok(verdict: HealthVerdict) -> bool:
-        return verdict.level is Level.OK and not any(findings_about(verdict, part) for part in parts)
+        return not verdict.faults and not any(findings_about(verdict, part) for part in parts)
 
     with _watching(cluster) as verdicts:
         description = inject()

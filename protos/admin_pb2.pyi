@@ -2803,6 +2803,54 @@ class EvictSessionReply(_message.Message):
 Global___EvictSessionReply: _TypeAlias = EvictSessionReply  # noqa: Y015
 
 @_typing.final
+class DismissLostChangesRequest(_message.Message):
+    """The request of DismissLostChanges."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    session: _builtins.int
+    """The ID of the session."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        session: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DismissLostChangesRequest: _TypeAlias = DismissLostChangesRequest  # noqa: Y015
+
+@_typing.final
+class DismissLostChangesReply(_message.Message):
+    """The reply of DismissLostChanges."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    """How the client has described itself. This is not verified."""
+    def __init__(
+        self,
+        *,
+        client: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DismissLostChangesReply: _TypeAlias = DismissLostChangesReply  # noqa: Y015
+
+@_typing.final
 class CheckpointRequest(_message.Message):
     """The request of Checkpoint."""
 

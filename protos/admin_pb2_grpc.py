@@ -153,6 +153,11 @@ class AdminStub(object):
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
                 )
+        self.DismissLostChanges = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/DismissLostChanges',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DismissLostChangesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DismissLostChangesReply.FromString,
+                )
         self.Checkpoint = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Checkpoint',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
@@ -564,6 +569,13 @@ class AdminServicer(object):
 
     def EvictSession(self, request, context):
         """EvictSession ends a session as if it had expired.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DismissLostChanges(self, request, context):
+        """DismissLostChanges ends the record of the directories in which a session may have lost changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1014,6 +1026,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.EvictSession,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.SerializeToString,
+            ),
+            'DismissLostChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.DismissLostChanges,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DismissLostChangesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DismissLostChangesReply.SerializeToString,
             ),
             'Checkpoint': grpc.unary_unary_rpc_method_handler(
                     servicer.Checkpoint,
@@ -1702,6 +1719,23 @@ class Admin(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/EvictSession',
             keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DismissLostChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/keelfs.admin.v1.Admin/DismissLostChanges',
+            keelfs_dot_protos_dot_admin__pb2.DismissLostChangesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DismissLostChangesReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -103,6 +103,8 @@ class AdminStub:
     """Status describes the node that answers."""
     EvictSession: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]
     """EvictSession ends a session as if it had expired."""
+    DismissLostChanges: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DismissLostChangesRequest, _admin_pb2.DismissLostChangesReply]
+    """DismissLostChanges ends the record of the directories in which a session may have lost changes."""
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]
     """Checkpoint writes the answering node's state to disk."""
     NoteStall: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]
@@ -253,6 +255,8 @@ class AdminAsyncStub(AdminStub):
     """Status describes the node that answers."""
     EvictSession: _aio.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]  # type: ignore[assignment]
     """EvictSession ends a session as if it had expired."""
+    DismissLostChanges: _aio.UnaryUnaryMultiCallable[_admin_pb2.DismissLostChangesRequest, _admin_pb2.DismissLostChangesReply]  # type: ignore[assignment]
+    """DismissLostChanges ends the record of the directories in which a session may have lost changes."""
     Checkpoint: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]  # type: ignore[assignment]
     """Checkpoint writes the answering node's state to disk."""
     NoteStall: _aio.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]  # type: ignore[assignment]
@@ -562,6 +566,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.EvictSessionReply, _abc.Awaitable[_admin_pb2.EvictSessionReply]]:
         """EvictSession ends a session as if it had expired."""
+
+    @_abc_1.abstractmethod
+    def DismissLostChanges(
+        self,
+        request: _admin_pb2.DismissLostChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.DismissLostChangesReply, _abc.Awaitable[_admin_pb2.DismissLostChangesReply]]:
+        """DismissLostChanges ends the record of the directories in which a session may have lost changes."""
 
     @_abc_1.abstractmethod
     def Checkpoint(

@@ -470,23 +470,23 @@ class TrimLostChanges(_message.Message):
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
-    WRITTEN_BACK_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     """The volume."""
     session: _builtins.int
     """The session of the record, or 0 for the volume's reports of refused renames."""
-    written_back: _builtins.bool
-    """The session has written back, so its whole record is obsolete."""
+    whole: _builtins.bool
+    """The whole record is obsolete: its session has written back, or an administrator has dismissed it."""
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         session: _builtins.int = ...,
-        written_back: _builtins.bool = ...,
+        whole: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "volume_id", b"volume_id", "written_back", b"written_back"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "volume_id", b"volume_id", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -635,7 +635,10 @@ WITHOUT_ROW: Final = {
     "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
     "it only waits for the store": ("Admin.FlushBackups",),
     "a receipt has a bounded size, and a step deletes 500 of them": ("settle", "ExpireReceipts"),
-    "a step writes 1,024 small keys, or looks up 32 directories": ("NoteLostChanges", "TrimLostChanges"),
+    "a step writes 1,024 small keys, or looks up 32 directories": (
+        *("NoteLostChanges", "TrimLostChanges"),
+        "Admin.DismissLostChanges",
+    ),
     "it rewrites one record of a bounded size": ("NoteSession",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

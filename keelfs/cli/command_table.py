@@ -182,6 +182,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | GroupEntry]]] = {
         "client bench": CommandEntry("bench.bench"),
         "client upgrade": CommandEntry("mount.upgrade"),
         "client evict": CommandEntry("evict.evict", _TLS),
+        "client dismiss": CommandEntry("evict.dismiss", _TLS),
         "client cache": CommandEntry("cache.cache", (DownloadOptions, *_TLS_TOKEN)),
         "client install-mount-helper": CommandEntry("mount.install_mount_helper"),
         "fsck": CommandEntry("fsck.fsck", _TLS_KEY, FsckExitCode.USAGE, FsckExitCode.OPERATIONAL),

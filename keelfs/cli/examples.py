@@ -131,6 +131,7 @@ keelfs client log /mnt/keel --slower-than 100ms
 keelfs client bench /mnt/keel
 keelfs client upgrade /mnt/keel
 keelfs client evict keel://meta1/main 42
+keelfs client dismiss keel://meta1/main 42
 keelfs client cache keel://meta1/main --cache-group gpus --cache-size 2TiB
 keelfs client install-mount-helper
 keelfs fsck keel://meta1/main

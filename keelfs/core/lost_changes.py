@@ -6,7 +6,8 @@ Rules
    the next rename fails only if another mount has been lost since.
  - The leader decides which renames to refuse (metaserver/lease/directory_renames.py), because that can take a walk from each
    recorded directory to the root. The state machine refuses them and writes the report in one step.
- - A record ends when its session has written back, when its directories are gone, or after KEPT_NS. Its head is deleted last.
+ - A record ends when its session has written back, when an administrator dismisses it, when its directories are gone, or after
+   KEPT_NS. Its head is deleted last.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def obsolete_keys(txn: ReadTxn, op: TrimLostChanges, steady_ns: int) -> list[byt
         return [key for key, value in islice(txn.scan(keys.lost_reports(volume)), STEP) if codec.decode_counter(value) < oldest]
     if (record := find(txn, volume, session)) is None:
         return []
-    has_ended = op.written_back or record.has_expired(steady_ns)
+    has_ended = op.whole or record.has_expired(steady_ns)
     limit = STEP if has_ended else CHECKED_MAX
     first = [key for key, _ in islice(txn.scan(keys.lost_directories(volume, session)), limit)]
     obsolete = [key for key in first if has_ended or is_gone(txn, volume, keys.number_at(key, 13))]

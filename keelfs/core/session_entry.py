@@ -66,7 +66,7 @@ class TrimLostChanges(Op):
 
     volume: int
     session: int
-    written_back: bool
+    whole: bool
 
 
 class Incomplete(NamedTuple):

@@ -26,6 +26,10 @@ class AccessCalls(abc.ABC):
         """Expire a session, and return its client's name."""
         return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
 
+    def dismiss_lost_changes(self, volume: str, session: int) -> str:
+        """End the record of a session's lost changes, and return its client's name."""
+        return str(self._call("DismissLostChanges", admin_pb2.DismissLostChangesRequest(volume=volume, session=session)).client)
+
     def missing_copies(self, index: int = 0) -> admin_pb2.MissingCopiesReply:
         """Ask whether the backups and mirrors have all changes up to `index`. 0 means all changes so far."""
         return self._call("MissingCopies", admin_pb2.MissingCopiesRequest(index=index), reads=True)  # type: ignore[no-any-return]

@@ -21,7 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
-from keelfs.core import keys, reads
+from keelfs.core import keys, lost_changes, reads
 from keelfs.core.access.grant import Role
 from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.model import Inode, Volume
@@ -48,7 +48,7 @@ from keelfs.metaserver.admin.scan_admin import ScanAdmin
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.background.trashed_trees import free_owners
-from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
@@ -165,6 +165,17 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
             raise AdminError(errno.ENOENT, "no-session", message)
         await sessions.close(session, expired=True)
         return admin_pb2.EvictSessionReply(client=session.client)
+
+    @answering
+    async def DismissLostChanges(
+        self, request: admin_pb2.DismissLostChangesRequest, call: Call
+    ) -> admin_pb2.DismissLostChangesReply:
+        losses, volume = self._owner_state().leasing.losses, self._find(request.volume)
+        if (record := lost_changes.find(self._txn, volume.id, request.session)) is None:
+            message = f"volume {volume.name} has no lost changes of session {request.session}; `keelfs status` lists them"
+            raise AdminError(errno.ENOENT, "no-session", message)
+        require_success(await losses.dismiss(volume.id, request.session, call.identity))
+        return admin_pb2.DismissLostChangesReply(client=record.client)
 
     # --- the trash ---
 

@@ -148,6 +148,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
     "Admin.EvictSession": CallRule(_OPERATOR, logged=True),
+    "Admin.DismissLostChanges": CallRule(logged=True),  # only administrators see the paths that must be checked
     **_rows("Admin", "RunBackup FlushBackups", CallRule(_OPERATOR, logged=True)),
     "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, logged=True, awaits_proxies=True),
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),

@@ -14,7 +14,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import keys, lost_changes, quarantine
 from keelfs.core.cluster import formats, moves
-from keelfs.core.entry import NoteLostChanges, TrimLostChanges
+from keelfs.core.entry import NoteLostChanges, Result, TrimLostChanges
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.table import LeaseTable
@@ -59,7 +59,7 @@ class Losses:
         # Once the session has ended, nothing shows any more that it has written back.
         if self._table.is_up_to_date(session.id):
             with contextlib.suppress(CorruptState):  # damage must not keep a session from ending
-                await self._trim(TrimLostChanges(session.volume, session.id, written_back=True))
+                await self._trim(TrimLostChanges(session.volume, session.id, whole=True))
 
     def _is_gone(self, volume: int, ino: int) -> bool:
         try:
@@ -105,7 +105,14 @@ class Losses:
                     continue
                 async for record in paced(lost_changes.records(self._txn, volume)):
                     await self._trim(TrimLostChanges(volume, record.session, self._table.is_up_to_date(record.session)))
-                await self._trim(TrimLostChanges(volume, 0, written_back=False))
+                await self._trim(TrimLostChanges(volume, 0, whole=False))
+
+    async def dismiss(self, volume: int, session: int, by: str) -> Result:
+        """End a record for the administrator `by`, and return the result of the last step. Raises ReplicationError."""
+        result = Result()
+        while not result.errno and lost_changes.find(self._txn, volume, session) is not None:
+            result = await self._writes.call(TrimLostChanges(volume, session, whole=True), by=by)
+        return result
 
     def _volumes_with(self, prefix: bytes) -> list[int]:
         volumes, after = [], b""
@@ -117,5 +124,5 @@ class Losses:
     async def _trim(self, op: TrimLostChanges) -> None:
         while lost_changes.obsolete_keys(self._txn, op, self._writes.now_ns):
             # Between two steps, the session may have become late again, and may be about to add to its record.
-            if (op.written_back and not self._table.is_up_to_date(op.session)) or not (await self._writes.call(op)).count:
+            if (op.whole and not self._table.is_up_to_date(op.session)) or not (await self._writes.call(op)).count:
                 return

@@ -21,7 +21,7 @@ from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.problems import NODE_NOTES, Level, Problem, ProblemKind
 from keelfs.base import pods
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.wording import age_text, duration_text, time_text
+from keelfs.base.wording import age_text, duration_text, second_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
@@ -70,6 +70,11 @@ class HealthVerdict(NamedTuple):
     def serves(self) -> bool:
         """Whether the cluster is known to have a leader and a majority."""
         return self.exit_code != ExitCode.UNAVAILABLE
+
+    @property
+    def faults(self) -> tuple[Problem, ...]:
+        """The problems, except lost changes. Those need a person, but say nothing about how the cluster works now."""
+        return tuple(problem for problem in self.problems if problem.kind is not ProblemKind.CHANGES_LOST)
 
     def note_on(self, node: str) -> str:
         """The worst finding about a node in a few words, for its row in a table; empty if there is none."""
@@ -428,12 +433,14 @@ def _lost_changes_finding(lost: admin_pb2.LostChanges) -> Problem:
         repr(path.decode(errors="replace")) if path else f"the directory with inode {ino}"
         for ino, path in zip(lost.directories, lost.paths, strict=False)
     ]
+    ended = second_text(lost.time_ns // 10**9)
     text = (
-        f"the session of the mount {lost.client!r} ended at {time_text(lost.time_ns)} before it had written back, so volume "
+        f"the session of the mount {lost.client!r} ended at {ended} before it had written back, so volume "
         f"{lost.volume} may lack its last changes in {', '.join(places)}{' and other directories' * lost.has_more}"
     )
-    advice = "check the files there, and repeat the work that wrote them. This warning ends after a day"
-    return Problem(ProblemKind.CHANGES_LOST, f"session {lost.session}", text, advice, Level.OK)
+    command = f"keelfs client dismiss keel://SERVER/{lost.volume} {lost.session}"
+    advice = f"check the files there, repeat the work that wrote them, and then run `{command}`"
+    return Problem(ProblemKind.CHANGES_LOST, f"session {lost.session}", text, advice)
 
 
 def _mount_finding(hint: activity_pb2.Hint) -> Problem:

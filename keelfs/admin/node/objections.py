@@ -87,7 +87,7 @@ def to_new_owner(mirror: ClusterView) -> list[Problem]:
     The servers check themselves whether it has all metadata and data.
     """
     omitted = (*MIRROR_KINDS, *INHERITED, ProblemKind.NODE_UNSEEN, ProblemKind.UNCONFIRMED, ProblemKind.SWITCHOVER_UNFINISHED)
-    return [problem for problem in judge(mirror).problems if problem.kind not in omitted]
+    return [problem for problem in judge(mirror).faults if problem.kind not in omitted]
 
 
 def to_leader(view: ClusterView, group: int, name: str) -> list[Problem]:
@@ -159,7 +159,7 @@ def to_finalizing(view: ClusterView) -> list[Problem]:
     omitted = [*_ABSENT, ProblemKind.NODE_WITHOUT_VOTE, ProblemKind.NODE_UNSEEN]
     if not _has_backups(view):
         omitted.append(ProblemKind.BACKUP_MISSING)
-    return [problem for problem in judge(view).problems if problem.kind not in omitted]
+    return [problem for problem in judge(view).faults if problem.kind not in omitted]
 
 
 def to_volume_move(view: ClusterView, origin: int, target: int) -> list[Problem]:
@@ -179,7 +179,7 @@ def to_volume_move(view: ClusterView, origin: int, target: int) -> list[Problem]
         unrelated.append(ProblemKind.REHEARSAL_FAILED)
     return [
         replace(problem, text=f"Raft group {target}: {problem.text}")
-        for problem in judge(own).problems
+        for problem in judge(own).faults
         if problem.kind not in unrelated and (problem.kind in needed or (problem.kind, problem.subject) not in shared)
     ]
 

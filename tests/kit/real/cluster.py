@@ -46,7 +46,6 @@ from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
-from keelfs.admin.node.problems import Level
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
@@ -481,7 +480,7 @@ class Cluster:
             return None if (view := self.view()) is None else judge(view)
 
         try:
-            wait_for(lambda: (health := verdict()) and health.level is Level.OK, "a healthy cluster", 2 * DEADLINE_S)
+            wait_for(lambda: (health := verdict()) and not health.faults, "a healthy cluster", 2 * DEADLINE_S)
         except AssertionError as error:
             error.add_note(str(verdict() or "no node answers"))
             raise

@@ -72,7 +72,7 @@ ADMIN_COMMANDS: Final = (
     *("snapshot schedule @ --daily 1", "file remove @/set --skip-trash", "compact @", "gc @", "fsck @", "token create @"),
     *("import s3://bucket/x @/x", "export @ s3://bucket/x", "volume show @", "volume set @ --user-snapshots 99"),
     *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
-    *("backup run @", "client evict @ 1"),
+    *("backup run @", "client evict @ 1", "client dismiss @ 1"),
     *("policy set @ exempt --yes", "policy remove @ --yes", "policy run @"),
     "usage @ --bucket",
 )

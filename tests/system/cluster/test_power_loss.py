@@ -205,6 +205,12 @@ def test_after_the_death_of_a_mount_and_its_leader_a_rename_fails_once_and_statu
     assert errno_of(os.rename, source, target) == errno.EIO
     assert directory.name in json.dumps(cluster.status()["lost_changes"])
     source.rename(target)
+    cluster.healthy()
+    checked = cluster.keelfs("status", "--check", cluster.url, check=False)
+    assert (checked.returncode, "keelfs client dismiss" in checked.stdout) == (3, True)
+    for lost in cluster.status()["lost_changes"]:
+        cluster.keelfs("client", "dismiss", cluster.url, str(lost["session"]))
+    cluster.keelfs("status", "--check", cluster.url)
 
 
 def test_a_mount_and_its_leader_on_one_side_of_a_partition_stop_soon_and_lose_nothing(home):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from structlog.testing import capture_logs
 
@@ -225,6 +227,22 @@ async def test_the_leader_ends_a_record_and_its_reports(job: Job, monkeypatch: p
         assert not (await job.publisher.change(rmdir=pb.RmDir(parent=job.inos["ckpt/tmp"], name=b"ranks"))).errno
     assert await job.rename("ckpt/tmp") == 0
     await until(lambda: not job.stored())
+
+
+async def test_an_administrator_dismisses_one_record(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lost_changes, "STEP", 1)
+    session = (await job.lose("ckpt/tmp", "ckpt/tmp/ranks")).attached.session
+    other = (await job.lose("ckpt/other")).attached.session
+    request = admin_pb2.DismissLostChangesRequest(volume="vol", session=session)
+    async with job.harness.admin_stub() as stub:
+        finding = health._lost_changes_finding((await stub.Status(admin_pb2.StatusRequest())).evidence.lost_changes[-1])
+        assert finding.advice.endswith(f"`keelfs client dismiss keel://SERVER/vol {session}`")
+        assert re.search(r" \d\d:\d\d:\d\d UTC ", finding.text)
+        assert (await stub.DismissLostChanges(request)).client == "node7"
+        assert [lost.session for lost in (await stub.Status(admin_pb2.StatusRequest())).evidence.lost_changes] == [other]
+        with pytest.raises(grpc.aio.AioRpcError, match="has no lost changes"):
+            await stub.DismissLostChanges(request)
+    assert [await job.rename(path) for path in ("ckpt/tmp", "ckpt/other")] == [0, errno.EIO]
 
 
 async def test_many_claims_are_recorded_in_steps_before_the_session_ends(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -223,7 +223,7 @@ def mirror(**fields: Any) -> dict[str, Any]:
         (at_leader(disk_error="I/O error"), "degraded", 3, "disk-failing n1"),
         (at_leader(changelog_cut_at=9), "ok", 0, "changelog-cut n1"),
         (at_leader(mounts=[{"cause": "mount-blocks", "session": 4}]), "ok", 0, "mount-blocks session 4"),
-        (at_leader(lost_changes=[{"session": 4, "directories": [7], "paths": [b"/a"]}]), "ok", 0, "changes-lost session 4"),
+        (at_leader(lost_changes=[{"session": 4, "directories": [7], "paths": [b""]}]), "degraded", 3, "changes-lost session 4"),
         (store(error="it is full", failing_s=20, worked_before=True), "degraded", 3, "store-failing v"),
         (store(error="503", failing_s=9, worked_before=True), "ok", 0, ""),
         (store(error="no route", failing_s=20), "unknown", 3, "store-unseen v"),

@@ -17,6 +17,7 @@ from keelfs.rpc.admin_client import AdminClient
 from tests.kit.servers.fake_admin import NEW_ENTRIES, FakeCluster, admin_of
 
 FULL, SLOW, HANGS = {"disk_full": True}, {"sync_s": 0.5}, {"sync_pending_s": 60}
+LOST = {"lost_changes": [{"session": 4}]}
 FAILING_STORE = {"stores": [{"volume": "v", "error": "it is away", "failing_s": 60, "worked_before": True}]}
 
 
@@ -115,6 +116,7 @@ def test_an_upgrade_is_not_made_final_while_something_fails() -> None:
         ({"n1": FULL, "silent": {"n3"}}, {}, ""),
         ({"silent": {"n3"}}, {"silent": {"n3"}}, ""),
         ({"n2": FULL}, {"n2": FULL}, "disk-full n2"),
+        ({}, {"n1": LOST}, ""),
     ],
 )
 def test_a_volume_moves_away_from_faults_but_not_to_them(origin: dict[str, Any], target: dict[str, Any], expected: str) -> None:
@@ -144,6 +146,12 @@ def test_backups_that_never_worked_keep_an_upgrade_from_becoming_final(status: d
 def test_a_failed_rehearsal_speaks_against_a_move_but_an_overdue_one_does_not(status: dict[str, Any], expected: str) -> None:
     cluster = replace(with_backups(), group=1, others=(replace(with_backups(**status), group=2),))
     assert against(partial(objections.to_volume_move, origin=1, target=2), cluster) == expected
+
+
+def test_lost_changes_do_not_keep_an_upgrade_from_becoming_final() -> None:
+    cluster = view(n1=LOST)
+    upgraded = replace(cluster, nodes=tuple(replace(node, format=9, format_newest=10) for node in cluster.nodes))
+    assert against(objections.to_finalizing, upgraded) == ""
 
 
 def test_a_refusal_says_what_else_force_does(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -67,6 +67,7 @@ EXPECTED = {
     "Admin.MoveStep": ("", {"group": 2}),
     "Admin.Dump": ("", VOL),
     "Admin.EvictSession": ("operator", VOL),
+    "Admin.DismissLostChanges": ("", VOL),
     "Admin.FlushBackups": ("operator", {}),
     "Admin.RunBackup": ("operator", VOL),
     "Admin.SetBackups": ("", {}),
