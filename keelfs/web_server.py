@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Final
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from keelfs.base import dialing
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
 from keelfs.base.pidfd import pidfd_open
+from keelfs.base.resolver import resolver
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,9 +68,11 @@ class _Connection(H11Protocol):
 def listen_on(host: str, port: int) -> socket.socket:
     """Return a socket that listens on this address. Raises ClientError."""
     try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        ip = dialing.own_ips(resolver.resolve(host))[0]
+        return socket.create_server(dialing.socket_address(ip, port), family=dialing.family_of(ip))
     except OSError as error:
-        message = f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}; choose another address with --listen"
+        reason = error.strerror if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
+        message = f"cannot listen on {host}:{port}: {reason}; choose another address with --listen"
         raise ClientError(message) from error
 
 

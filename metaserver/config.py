@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
+import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base import addresses
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.base.process_ids import machine_number
 from keelfs.metaserver.errors import MetaserverError
@@ -86,7 +87,7 @@ class ServerConfig:
             listening["peer"] = self.peer_listen
         for name, address in listening.items():
             host, _ = split_address(name, address)
-            if not self.insecure and self.tls is None and not is_loopback(host):
+            if not self.insecure and self.tls is None and not addresses.is_loopback(host):
                 raise ServerError(
                     f"--{name} {address} is reachable from other machines, and traffic is not encrypted: give the node "
                     "certificates (--tls-ca, --tls-cert, --tls-key), or listen on 127.0.0.1. --insecure is only for a cluster "
@@ -112,19 +113,8 @@ class ServerConfig:
 
 def split_address(name: str, address: str) -> tuple[str, int]:
     """Split host:port or [v6]:port into its parts."""
-    host, colon, port = address.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ServerError(f"--{name} {address}: not an address; write host:port, as in 127.0.0.1:7420", ServerExitCode.CONFIG)
-    return host, int(port)
-
-
-def is_loopback(host: str) -> bool:
-    """Whether the address can be reached only from this machine. Names other than localhost are not resolved, because they may
-    change."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
+    with contextlib.suppress(ValueError):
+        host, port = addresses.split_address(address)
+        if host:
+            return host, port
+    raise ServerError(f"--{name} {address}: not an address; write host:port, as in 127.0.0.1:7420", ServerExitCode.CONFIG)

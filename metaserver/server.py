@@ -19,6 +19,7 @@ import os
 import random
 import shlex
 import signal
+import socket
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -35,11 +36,12 @@ from keelfs.base.errors import ClientError
 from keelfs.base.events import wait_at_most
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.resolver import is_same_address
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import catalog, history, mirror
 from keelfs.core.errors import CorruptState
-from keelfs.metaserver import copy_guard
+from keelfs.metaserver import copy_guard, known_hosts
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.history import UsageHistory
 from keelfs.metaserver.admin import session_calls, stall_notices
@@ -58,7 +60,7 @@ from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.port import dashboard_process, descriptors, health
 from keelfs.metaserver.port.health import HealthService
-from keelfs.metaserver.port.ports import Ports, ServedAddresses
+from keelfs.metaserver.port.ports import Ports, ServedAddresses, unknown_host
 from keelfs.metaserver.replica import upgrade, waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.node_state import NodeState
@@ -112,6 +114,8 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             return ServerError(f"the data directory cannot be used: {reason}; {advice}", ServerExitCode.DATA)
         case StoreError() | Refused():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
+        case socket.gaierror():
+            return unknown_host("peer", config.peer_listen, error)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
             address = config.peer_listen
             return ServerError(f"cannot listen on {address} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
@@ -262,6 +266,7 @@ class Server:
     async def start(self) -> ServedAddresses:
         """Bind the ports, recover, serve. Raises exceptions that `_explain` understands."""
         await self._health.set_status(clients=False, admin=False)
+        known_hosts.restore(self.config.data_dir)
         self._ready = ready = await self.ports.start()
         self._start_task(self._watch_certificates, "certificates")
         self._checkpointer.start()
@@ -292,6 +297,7 @@ class Server:
         self._start_task(self._time.run, "time")
         self._start_task(self._sample_vitals, "vitals")
         self._start_task(self._watch_health, "health")
+        self._start_task(partial(known_hosts.run, self.resources), "known hosts")
         self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")
         if self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
@@ -314,7 +320,7 @@ class Server:
                     f"{config.data_dir} is node {member.name!r} of its cluster, not {config.name!r}", ServerExitCode.CONFIG
                 )
             advertised = config.advertise_client or self._ready.listen
-            if member.client != advertised:
+            if not is_same_address(member.client, advertised):
                 advice = "if `keelfs status` does not show the new one soon, run `keelfs cluster reconnect` with all nodes"
                 _log.warning(f"the cluster knows this node at another address; {advice}", known=member.client, own=advertised)
 

@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
+from keelfs.base.addresses import canonical_address, hosts_of, is_wildcard
 from keelfs.base.names import NAME
 from keelfs.protos import decoding
 from keelfs.protos import peer_pb2 as pb
@@ -31,7 +32,6 @@ EINVAL: Final = 22
 EBUSY: Final = 16
 
 _ADDRESS: Final = re.compile(r"[\w.:%\[\]-]+:[1-9][0-9]{0,4}", re.ASCII)
-_WILDCARD_HOSTS: Final = ("0.0.0.0", "0", "[::]")
 
 
 class Addresses(NamedTuple):
@@ -107,7 +107,8 @@ def add(current: Membership, member: Member) -> Membership:
             "already a member" if existing.incarnation == member.incarnation else "the name of another disk; remove it first"
         )
         raise Refused(EINVAL, f"node {member.name!r} is {problem}")
-    if any(member.incarnation == other.incarnation or member.peer == other.peer for other in current.members):
+    peer = canonical_address(member.peer)
+    if any(member.incarnation == other.incarnation or peer == canonical_address(other.peer) for other in current.members):
         raise Refused(EINVAL, f"the disk or the peer address of {member.name!r} belongs to another member")
     if len(current.members) >= MEMBERS_MAX:
         raise Refused(EINVAL, f"the cluster has {len(current.members)} members, which is the limit")
@@ -147,7 +148,7 @@ def move(current: Membership, announced: Mapping[tuple[str, str], Addresses]) ->
 
 def is_address(text: str) -> bool:
     """Whether `text` is a host:port that another node could connect to, so neither a wildcard host nor port 0."""
-    return len(text) <= ADDRESS_MAX and _ADDRESS.fullmatch(text) is not None and text.rpartition(":")[0] not in _WILDCARD_HOSTS
+    return len(text) <= ADDRESS_MAX and _ADDRESS.fullmatch(text) is not None and not any(map(is_wildcard, hosts_of(text)))
 
 
 def require_quorum(after: Membership, reachable: frozenset[str]) -> None:

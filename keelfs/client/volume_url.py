@@ -12,15 +12,16 @@ Rules
 from __future__ import annotations
 
 import errno
-import ipaddress
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TypeVar
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
+from keelfs.base.addresses import canonical_host, is_loopback, is_wildcard, join_address
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.resolver import is_same_host, resolver
 from keelfs.core.naming import VOLUME_NAME, VOLUME_NAME_ADVICE
 
 T = TypeVar("T")
@@ -32,37 +33,51 @@ SUBDIR_MAX: Final = 4095
 _EXAMPLE: Final = "keel://127.0.0.1:7420/data"
 _PLAIN_PATH: Final = "/!$&'()*+,;=:@-._~"
 
-_HOST = re.compile(r"\[(?P<v6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<name>[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252}[A-Za-z0-9])?)")
+_HOST = re.compile(r"\[(?P<v6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<name>[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252}[A-Za-z0-9])?\.?)")
 _JUNCTION = re.compile(f"({VOLUME_NAME.pattern})/({VOLUME_NAME.pattern})/((?:[0-9a-f]{{2}})+)")
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Address:
-    """One metadata node. `host` is a name or an address, IPv6 without brackets."""
+    """One metadata node. `host` is a name or an address, IPv6 without brackets. All spellings of a host are equal."""
 
     host: str
     port: int = DEFAULT_PORT
 
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, Address) and self.port == other.port and canonical_host(self.host) == canonical_host(other.host)
+        )
+
+    def __hash__(self) -> int:
+        return hash((canonical_host(self.host), self.port))
+
     @property
     def is_loopback(self) -> bool:
-        """Whether the address is certainly on this machine. Names other than localhost are not resolved: they may change."""
-        if self.host == "localhost":
-            return True
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return False
+        """Whether the address is certainly on this machine."""
+        return is_loopback(self.host)
+
+    def is_among(self, others: Iterable[Address]) -> bool:
+        """Whether one of the others is this address, also under another name. Goes by the resolver's last answers."""
+        return any(self.port == other.port and is_same_host(self.host, other.host) for other in others)
 
     def as_reported_by(self, node: Address) -> Address:
         """Return this address, with a wildcard host replaced by the host of `node`, the server that reported the address.
 
         A single server that listens on all addresses of its machine does not know which one its clients use.
         """
-        return Address(node.host, self.port) if self.host in ("0.0.0.0", "::") else self
+        return Address(node.host, self.port) if is_wildcard(self.host) else self
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
+
+
+def shared_addresses(addresses: Sequence[Address], others: Sequence[Address]) -> list[Address]:
+    """Return the addresses that are among the others, also under another name. This call may block to look names up."""
+    if not set(addresses) <= set(others):
+        resolver.learn(address.host for address in (*addresses, *others))
+    return [address for address in addresses if address.is_among(others)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +109,10 @@ class VolumeUrl:
     def may_name_snapshot(self) -> bool:
         """Whether the path may lead into a snapshot. Only the servers know for sure."""
         return b"@" in self.subdir or b".snapshots" in self.subdir.split(b"/")
+
+    def has_volume_of(self, other: VolumeUrl) -> bool:
+        """Whether both URLs name the same volume, and have a node in common. This call may block to look names up."""
+        return self.volume == other.volume and bool(shared_addresses(self.addresses, other.addresses))
 
     def __str__(self) -> str:
         tail = "/" + quote_from_bytes(self.subdir, safe=_PLAIN_PATH) if self.subdir else ""

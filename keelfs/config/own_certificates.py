@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.addresses import canonical_address
 from keelfs.base.chance import CHANCE
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
@@ -136,7 +137,8 @@ def forget(addresses: Iterable[str], *, but: str = "") -> None:
 def remembered(addresses: Iterable[str]) -> ClientTlsFiles | None:
     """Return the credentials for the first of these servers that has a note, or None."""
     # For localhost, also try the note of 127.0.0.1: the server's certificate is valid for both names.
-    names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
+    spellings = (name for address in addresses for name in (address, canonical_address(address)))
+    names = dict.fromkeys(name for address in spellings for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
     notes = (_read(_home() / "servers" / name) for name in names)
     return next((note.files for note in notes if note is not None), None)
 

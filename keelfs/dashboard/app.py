@@ -26,6 +26,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
+from keelfs.base.addresses import canonical_host
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -127,7 +128,7 @@ class Dashboard:
             return False
         with contextlib.suppress(ValueError):
             return bool(ipaddress.ip_address(match[1] or match[2]))
-        return self._options.https or match[2] in ("localhost", *self._options.hosts)
+        return self._options.https or canonical_host(match[2] or "") in map(canonical_host, ("localhost", *self._options.hosts))
 
     async def _authenticated(self, handler: Callable[[Request, Visit], Awaitable[Response]], request: Request) -> Response:
         """Pass a request on if its visitor is logged in, and still has a grant."""

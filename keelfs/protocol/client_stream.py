@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base import dialing
 from keelfs.base.errors import FormatError
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, FrameTooLong, NotOurs, framed
@@ -81,9 +82,17 @@ class ClientStream(asyncio.Protocol):
 
     @classmethod
     async def connect(cls, host: str, port: int, tls: ssl.SSLContext | None) -> ClientStream:
-        """Connect to a node. Raises Disconnected, TimeoutError."""
+        """Connect to a node, at any of its host's addresses. Raises Disconnected, TimeoutError."""
         try:
-            transport, stream = await asyncio.get_running_loop().create_connection(cls, host, port, ssl=tls)
+            return await dialing.reach(host, port, lambda dial: cls.open(dial, tls))
+        except socket.gaierror as error:
+            raise Disconnected(cause=error) from None
+
+    @classmethod
+    async def open(cls, dial: dialing.Dial, tls: ssl.SSLContext | None) -> ClientStream:
+        """Make one connection, as an attempt of `dialing.reach`. Raises Disconnected, TimeoutError."""
+        try:
+            transport, stream = await dial.connect(cls, tls)
         except TimeoutError:
             raise
         except OSError as error:  # includes ssl.SSLError

@@ -6,8 +6,9 @@ from typing import Any, Final
 
 import grpc
 
-#: gRPC's texts for a call that never had a connection. Older releases have the last one for an unknown host.
-_NOT_SENT: Final = ("failed to connect", "errors resolving", "DNS resolution failed")
+UNRESOLVED: Final = "its host name is unknown"
+#: The texts of a call that never had a connection.
+_NOT_SENT: Final = ("failed to connect", UNRESOLVED)
 
 
 def trailers_of(error: grpc.RpcError) -> dict[str, str]:

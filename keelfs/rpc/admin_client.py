@@ -27,9 +27,11 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from keelfs.base import pods
+from keelfs.base import dialing, pods
+from keelfs.base.addresses import hosts_of
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.resolver import resolver
 from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure, port_advice
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
@@ -39,6 +41,7 @@ from keelfs.protocol.access_calls import AccessCalls
 from keelfs.protocol.cursors import NODES_KEY, refusal_of
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protocol.grpc_errors import is_interruption, is_unsent, trailers_of
+from keelfs.protocol.grpc_target import grpc_target
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -140,6 +143,9 @@ class AdminClient(FileCalls, AccessCalls):
         self._timeout_s = timeout_s
         self._access = ConnectionSecurity(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
+        self._ips: dict[str, tuple[str, ...]] = {}  # by node: the addresses for its channel, the first of which has accepted
+        self._set_aside: dict[tuple[str, tuple[str, ...]], grpc.Channel] = {}  # by node and addresses, until their next turn
+        self._lookups_s = 0.0  # the time spent on waiting for name servers
         self._channel_certificates: object = None
         self._old_channels: list[grpc.Channel] = []  # made with older certificates; streams may still use them
         self._leader = ""  # the address of the leader, or of the node that relays to it
@@ -152,7 +158,7 @@ class AdminClient(FileCalls, AccessCalls):
     def close(self) -> None:
         for client in self._groups.values():
             client.close()
-        for channel in (*self._old_channels, *self._channels.values()):
+        for channel in (*self._old_channels, *self._set_aside.values(), *self._channels.values()):
             channel.close()
 
     def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False, timeout_s: float = 0.0) -> AdminClient:
@@ -772,14 +778,14 @@ class AdminClient(FileCalls, AccessCalls):
         Raises ClientError when another round would be pointless. With `may_be_stale`, a broken connection gets one more round,
         because gRPC may notice only now that a node has restarted.
         """
-        until_s = time.monotonic() + self.election_s
+        until_s = time.monotonic() - self._lookups_s + self.election_s
         while True:
             failures: list[_NotHere] = []
             yield failures
             until_s += sum(failure.worked_s for failure in failures)
             if not (may_be_stale and any(_BROKEN_CONNECTION_TEXT in str(failure) for failure in failures)):
                 retryable = [failure for failure in failures if failure.leader is not None]
-                if not retryable or time.monotonic() > until_s:
+                if not retryable or time.monotonic() - self._lookups_s > until_s:
                     raise (retryable or failures)[-1].error
                 time.sleep(_RETRY_DELAY_S)
             may_be_stale = False
@@ -815,11 +821,20 @@ class AdminClient(FileCalls, AccessCalls):
                 self._try_last(node)
             elif may_resend and failure.leader is None:
                 self._try_last(node)  # or each call of a command would wait for a node that hangs
+            if failure.leader == "" or (may_resend and failure.leader is None):
+                self._try_other_ip(node)
             if failure.leader is not None or may_resend:
                 raise failure from error
             raise failure.error from error
         self._verified_nodes.add(node)
         return reply
+
+    def _try_other_ip(self, node: str) -> None:
+        """Begin the next call at another address of the node's name, if it has one. That may be another node."""
+        if len(ips := self._ips.get(node, ())) > 1:
+            resolver.note_attempt(parse_address(node).host, ips[0], has_failed=True)
+            if (channel := self._channels.pop(node, None)) is not None:  # streams may still use it
+                self._set_aside[node, ips] = channel
 
     def _probe(self, node: str, timeout_s: float) -> None:
         """Raise ClientError if a node runs 0.4.0. Each node is asked once. Raises grpc.RpcError."""
@@ -839,27 +854,41 @@ class AdminClient(FileCalls, AccessCalls):
         if node in self._channels:
             return
         address = parse_address(node)
+        began_s = time.monotonic()
+        resolver.prefetch(host for host in hosts_of(*self.addresses) if not resolver.known(host))  # all at once
         try:
-            socket.getaddrinfo(address.host, address.port)
-        except (OSError, UnicodeError) as error:
+            ips = resolver.resolve(address.host)
+        except OSError as error:
             # Check the host name before the TLS settings. A mistyped path is parsed as a host name, and advice about TLS would
             # mislead.
             message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
+            if error.errno == socket.EAI_AGAIN:
+                message = (
+                    f"cannot find the host {address.host!r}, because no name server answers; check them, or name an IP address"
+                )
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
+        finally:
+            self._lookups_s += time.monotonic() - began_s
         if (reason := self._access.refusal(address)) is not None:
             raise _NotHere(ClientError(f"{node}: {reason}", exit_code=ExitCode.DENIED), None)
+        dial = dialing.Dial(address.host, address.port, ips)
         try:
-            socket.create_connection((address.host, address.port), _CONNECT_S).close()
+            dial.open(_CONNECT_S).close()
         except OSError as error:
             raise _NotHere(self._no_server_error(node), None) from error
+        self._ips[node] = tuple(dict.fromkeys((dial.ip, *ips)))
 
     def _channel(self, node: str) -> grpc.Channel:
         tls = self._access.tls
         if tls is not None and (contents := tls.contents()) != self._channel_certificates:
-            self._old_channels += self._channels.values()
-            self._channels, self._channel_certificates = {}, contents
+            self._old_channels += (*self._channels.values(), *self._set_aside.values())
+            self._channels, self._set_aside, self._channel_certificates = {}, {}, contents
+        if node not in self._channels and (channel := self._set_aside.pop((node, self._ips[node]), None)) is not None:
+            self._channels[node] = channel
         if node not in self._channels:
+            target, authority = grpc_target(str(parse_address(node)), self._ips[node])
             options = [
+                authority,
                 ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
                 ("grpc.enable_http_proxy", 0),
                 releases.OPTION,
@@ -868,9 +897,9 @@ class AdminClient(FileCalls, AccessCalls):
                 ("grpc.min_reconnect_backoff_ms", KEEPALIVE_MS),  # this also limits how long connecting may take, including TLS
             ]
             self._channels[node] = (
-                grpc.insecure_channel(node, options=options)
+                grpc.insecure_channel(target, options=options)
                 if tls is None
-                else grpc.secure_channel(node, grpc.ssl_channel_credentials(*tls.contents()), options=options)
+                else grpc.secure_channel(target, grpc.ssl_channel_credentials(*tls.contents()), options=options)
             )
         return self._channels[node]
 

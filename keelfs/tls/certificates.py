@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import ipaddress
 import os
 import secrets
 import tempfile
@@ -32,6 +31,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from keelfs.base.addresses import canonical_host, ip_of
 from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.local_files import drafting
@@ -303,17 +303,16 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 def missing_hosts(hosts: Iterable[str], named: Collection[str]) -> list[str]:
     """Return the hosts that are not among a certificate's, however an address is spelled. Raises CertificateError."""
-    return [host for host in hosts if str(_general_name(host).value) not in named]
+    present = set(map(canonical_host, named))
+    return [host for host in hosts if canonical_host(str(_general_name(host).value)) not in present]
 
 
 def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host.strip("[]")))
-    except ValueError:
-        pass
+    if (ip := ip_of(host.strip("[]"))) is not None:
+        return x509.IPAddress(ip)
     if not 0 < len(host) <= _HOST_MAX or not host.isascii() or any(not (c.isalnum() or c in "-._*") for c in host):
         raise CertificateError(f"{host[:64]!r} is not a host name or IP address (give it without a port)")
-    return x509.DNSName(host)
+    return x509.DNSName(host.removesuffix(".") or host)
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------------

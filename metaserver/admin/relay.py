@@ -17,7 +17,8 @@ from keelfs.base.clock import Alarm
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.mirror.other_cluster import KEEPALIVE, certificates, open_channel
+from keelfs.metaserver.mirror.channels import Channels
+from keelfs.metaserver.mirror.other_cluster import KEEPALIVE, open_channel
 from keelfs.protocol.grpc_errors import is_unsent, trailers_of
 from keelfs.protos.referral import NO_RELAY, RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from keelfs.metaserver.admin.call import Call
-    from keelfs.tls.contexts import PemBytes, TlsFiles
+    from keelfs.tls.contexts import TlsFiles
 
 CALLER_KEY: Final = "keelfs-caller"  # the original caller's address, a space, and its identity
 CLIENT_KEY: Final = "keelfs-client"  # the same of a mirror's client, in a call that the mirror forwards (forwarding.py)
@@ -62,25 +63,20 @@ class Relay:
     """Relays calls, over one channel for each node. Call `close` at the end."""
 
     def __init__(self, tls: TlsFiles | None) -> None:
-        self._tls = tls
-        # Keyed by address and certificates. After a certificate renewal, a new channel is opened and the old one is kept,
-        # because calls may still be using it.
-        self._channels: dict[tuple[str, PemBytes | None], grpc.aio.Channel] = {}
+        self._channels = Channels(tls, lambda address, pem, ips: open_channel(address, pem, OPTIONS, ips))
         self._failed_s: dict[str, float] = {}  # when each address last failed
 
     async def close(self) -> None:
-        while self._channels:
-            await self._channels.popitem()[1].close()
+        await self._channels.aclose()
 
     async def forward(self, route: Route, path: str, request: bytes, metadata: Mapping[str, str], call: Call) -> None:
         """Make the call at another node, and write its serialized replies. Raises AdminError."""
         onward = _onward(call.caller.dashboard or call.caller.mirror or call.caller, metadata)
         for address in sorted(route.addresses, key=lambda address: self._failed_s.get(address, 0.0)):
-            if (key := (address, certificates(self._tls))) not in self._channels:
-                self._channels[key] = open_channel(*key, OPTIONS)
-            method: Any = self._channels[key].unary_stream(path)
             try:
-                return await _copy_replies(method(request, metadata=onward), route, call)
+                async with self._channels.to(address) as channel:
+                    method: Any = channel.unary_stream(path)
+                    return await _copy_replies(method(request, metadata=onward), route, call)
             except grpc.aio.AioRpcError as error:
                 trailers, text = trailers_of(error), error.details() or ""
                 if is_unavailable := error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):

@@ -31,7 +31,8 @@ from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.changelog.places import Cursors
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
-from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected, probe
+from keelfs.metaserver.mirror.channels import certificates
+from keelfs.metaserver.mirror.other_cluster import CallFailed, connected, probe
 from keelfs.metaserver.mirror.site_loss import lost_advice, rebuild_advice
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal

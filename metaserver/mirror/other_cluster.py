@@ -16,11 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
+from keelfs.base.addresses import hosts_of
+from keelfs.base.resolver import resolver
 from keelfs.metaserver.config import split_address
 from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.mirror.channels import Channels, certificates
 from keelfs.protocol import releases
 from keelfs.protocol.client_stream import ClientStream, Disconnected
-from keelfs.protocol.grpc_errors import trailers_of
+from keelfs.protocol.grpc_errors import UNRESOLVED, trailers_of
+from keelfs.protocol.grpc_target import grpc_target
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
 from keelfs.protos.referral import NO_RELAY, RELAY, RELAY_S
 
@@ -41,8 +45,7 @@ _DIRECT_S: Final = 0.3
 #: Maps substrings of gRPC's error text to the reason why a node is unreachable. The first match wins.
 _UNREACHED: Final = {
     "Connection refused": "no server listens there",
-    "resolving": "its host name is unknown",
-    "DNS resolution": "its host name is unknown",
+    UNRESOLVED: UNRESOLVED,
     "unreachable": "the network has no route to it",
     "No route": "the network has no route to it",
     "certificate has expired": "its certificate has expired",
@@ -90,7 +93,7 @@ class WrongCluster(MetaserverError):
 async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.aio.Channel]:
     """A channel to one node of another cluster. Its calls raise CallFailed."""
     try:
-        async with open_channel(address, certificates(tls)) as channel:
+        async with contextlib.aclosing(_channels(tls)) as channels, channels.to(address) as channel:
             yield channel
     except grpc.aio.AioRpcError as error:
         raise CallFailed(error) from error
@@ -110,17 +113,15 @@ async def probe(channel: grpc.aio.Channel, timeout_s: float) -> None:
             raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailers, text) from None
 
 
-def certificates(tls: TlsFiles | None) -> PemBytes | None:
-    """Return this node's certificates, or None without TLS. The same object is returned until they are renewed."""
-    if tls is None:
-        return None
-    from keelfs.tls.contexts import contexts_of
-
-    return contexts_of(tls).pem()
+def _channels(tls: TlsFiles | None, options: Sequence[tuple[str, int]] = ()) -> Channels:
+    return Channels(tls, lambda address, pem, ips: open_channel(address, pem, options, ips))
 
 
-def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tuple[str, int]] = ()) -> grpc.aio.Channel:
-    """Open a channel to another node's admin port."""
+def open_channel(
+    address: str, pem: PemBytes | None, more_options: Sequence[tuple[str, int]] = (), ips: Sequence[str] = ()
+) -> grpc.aio.Channel:
+    """Open a channel to another node's admin port. If its host is a name, `ips` must have the name's addresses."""
+    target, authority = grpc_target(address, ips or hosts_of(address))
     options = [
         ("grpc.max_receive_message_length", _BATCH_BYTES_MAX),
         ("grpc.max_send_message_length", -1),
@@ -128,12 +129,13 @@ def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tupl
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 1000),  # by default, a node that is back is not tried for up to two minutes
         releases.OPTION,
+        authority,
         *more_options,
     ]
     if pem is None:
-        return grpc.aio.insecure_channel(address, options=options)
+        return grpc.aio.insecure_channel(target, options=options)
     credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.cert)
-    return grpc.aio.secure_channel(address, credentials, options=options)
+    return grpc.aio.secure_channel(target, credentials, options=options)
 
 
 async def _connect(leader: str, followers: Sequence[str], tls: ssl.SSLContext | None) -> tuple[ClientStream, bool]:
@@ -182,36 +184,22 @@ class OtherCluster:
         stub: Any = changelog_pb2_grpc.MirrorStub,
         options: Sequence[tuple[str, int]] = KEEPALIVE,
     ) -> None:
-        self._options = options
         self._stub = stub
         self.source = source
         self.leader = ""  # the node that answered last
         self._tls = tls
         self._relays_until_s = 0.0
         self._probed: set[str] = set()
-        self._channels: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
-        # Channels with outdated certificates. They stay open, because calls may still be running on them.
-        self._replaced: list[grpc.aio.Channel] = []
+        self._channels = _channels(tls, options)
 
     def credentials(self) -> PemBytes | None:
         """Return the credentials for new connections. The same object is returned until they are renewed."""
         return certificates(self._tls)
 
-    def _channel_to(self, node: str) -> grpc.aio.Channel:
-        """Return the cached channel to a node, or open a new one if there is none for the current certificates."""
-        pem = self.credentials()
-        channel_pem, channel = self._channels.get(node, (None, None))
-        if channel is not None and channel_pem is pem:
-            return channel
-        if channel is not None:
-            self._replaced.append(channel)
-        channel = open_channel(node, pem, self._options)
-        self._channels[node] = (pem, channel)
-        return channel
-
     async def call(self, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
         """Call a method on the leader. Raises CallFailed with the last refusal."""
         candidates = [*([self.leader] if self.leader else []), *self.source.split(",")]
+        resolver.prefetch(host for host in hosts_of(self.source) if not resolver.known(host))  # all at once
         failure: CallFailed | None = None
         hops, unreached = 0, set()
         while candidates:
@@ -240,21 +228,21 @@ class OtherCluster:
     async def call_node(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
         """Call a method on one node, or with `relay` on the leader through that node. Raises CallFailed."""
         try:
-            if node not in self._probed and method != "Standing":  # a promotion counts, whichever release has made it
-                await probe(self._channel_to(node), timeout_s)
-                self._probed.add(node)
-            return await getattr(self._stub(self._channel_to(node)), method)(
-                request, timeout=timeout_s, metadata=(RELAY,) * relay
-            )
+            async with self._channels.to(node) as channel:
+                if node not in self._probed and method != "Standing":  # a promotion counts, whichever release has made it
+                    await probe(channel, timeout_s)
+                    self._probed.add(node)
+                return await getattr(self._stub(channel), method)(request, timeout=timeout_s, metadata=(RELAY,) * relay)
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 
     async def call_serialized(self, path: str, request: bytes, metadata: Sequence[tuple[str, str]]) -> list[bytes]:
         """Make one call to the leader that `call` has just found, and return its replies. Raises CallFailed."""
         route = RELAY if time.monotonic() < self._relays_until_s else NO_RELAY
-        method: Any = self._channel_to(self.leader).unary_stream(path)
         try:
-            return [reply async for reply in method(request, metadata=(*metadata, route))]
+            async with self._channels.to(self.leader) as channel:
+                method: Any = channel.unary_stream(path)
+                return [reply async for reply in method(request, metadata=(*metadata, route))]
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 
@@ -266,9 +254,9 @@ class OtherCluster:
         The node must belong to `cluster`. `on_connected` is called before the attach is sent. Raises CallFailed, Disconnected,
         TimeoutError, WrongCluster.
         """
-        admin = admin_pb2_grpc.AdminStub(self._channel_to(node))
         try:
-            members = await admin.Members(admin_pb2.MembersRequest(), timeout=_NODE_S)
+            async with self._channels.to(node) as channel:
+                members = await admin_pb2_grpc.AdminStub(channel).Members(admin_pb2.MembersRequest(), timeout=_NODE_S)
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
         if members.cluster_id != cluster:
@@ -295,8 +283,4 @@ class OtherCluster:
         return stream, attached
 
     async def aclose(self) -> None:
-        channels = [*self._replaced, *(channel for _, channel in self._channels.values())]
-        self._channels, self._replaced = {}, []
-        for channel in channels:
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                await channel.close()
+        await self._channels.aclose()

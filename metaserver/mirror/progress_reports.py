@@ -19,7 +19,9 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final
 
+from keelfs.base.addresses import hosts_of
 from keelfs.base.log import get_logger
+from keelfs.base.resolver import is_same_address, resolver
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core.cluster import mirror
 from keelfs.core.errors import FsError
@@ -154,7 +156,10 @@ class Reports:
 
         Otherwise the listed addresses may be unreachable from here, for example behind a NAT.
         """
-        if reply.cluster == self._cluster and reply.admins != self._source.source and responder in reply.admins.split(","):
+        if reply.cluster != self._cluster or reply.admins == self._source.source:
+            return
+        resolver.prefetch(hosts_of(reply.admins))  # for the next report
+        if any(is_same_address(responder, address) for address in reply.admins.split(",")):
             try:
                 await new_source.relocate(self._resources, reply.cluster, reply.admins)
                 self._source.source = reply.admins

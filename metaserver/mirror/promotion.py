@@ -15,7 +15,9 @@ import errno
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
+from keelfs.base.addresses import hosts_of
 from keelfs.base.log import get_logger
+from keelfs.base.resolver import resolver
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
 from keelfs.core import entry as ops
@@ -48,6 +50,8 @@ async def successor(resources: ServerResources) -> Any:
     """Ask the mirrors whether one has replaced this cluster. Returns its StandingReply, or None if none confirms in time."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
+    # If the lookups used up the timeout, a cluster that was replaced would accept writes again.
+    await resolver.learn_async(hosts_of(*(position.source for position in trusted)))
     others = [OtherCluster(position.source, resources.config.tls) for position in trusted]
     queries = [
         asyncio.create_task(cluster.call_node(node, "Standing", request, QUERY_TIMEOUT_S))

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.base import dialing
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.raft.consensus.notices import LogThrottle
@@ -102,16 +103,15 @@ class Listener:
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Start listening, and return the bound address. Port 0 picks a free port. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        address_infos = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, _, _, _, address in dict.fromkeys(address_infos):
+        for ip in await dialing.listening_ips(host):
+            family = dialing.family_of(ip)
             listening = socket.socket(family, socket.SOCK_STREAM)
             self._sockets.append(listening)
             listening.setblocking(False)
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
-            listening.bind((address[0], port, *address[2:]))
+                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, ip != "::")
+            listening.bind(dialing.socket_address(ip, port))
             port = listening.getsockname()[1]
             listening.listen(self.limits.backlog)
         for listening in self._sockets:

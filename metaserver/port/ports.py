@@ -7,6 +7,7 @@ Renewed files are used for the next connection.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -17,6 +18,7 @@ from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from keelfs.base import descriptor_limit
+from keelfs.base.addresses import join_address
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
@@ -167,17 +169,21 @@ def _contexts(files: TlsFiles | None) -> Contexts | None:
         raise ServerError(f"the certificates cannot be used: {error}", ServerExitCode.CONFIG) from error
 
 
+def unknown_host(name: str, address: str | None, error: socket.gaierror) -> ServerError:
+    """Return the error for the option `name`, whose host has no IP address."""
+    problem = f"cannot listen on {address} (--{name}), because its name cannot be resolved: {error.strerror}"
+    return ServerError(f"{problem}; check the name and the name servers", ServerExitCode.ADDRESS)
+
+
 async def _listen(port: FramedListener | AdminPort, name: str, address: str) -> str:
     """Bind a port, and return its actual address. Raises ServerError."""
     try:
-        return _format_address(*await port.start(*split_address(name, address)))
+        return join_address(*await port.start(*split_address(name, address)))
+    except socket.gaierror as error:
+        raise unknown_host(name, address, error) from error
     except OSError as error:
         raise ServerError(
             f"cannot listen on {address} (--{name}): the port is taken or the address is not this machine's; "
             "stop the other program or choose another port",
             ServerExitCode.ADDRESS,
         ) from error
-
-
-def _format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base import dialing
 from keelfs.base.clock import Alarm
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.config import split_address
@@ -52,9 +53,12 @@ async def connect(target: Target, client: asyncio.Transport, caller: RemoteCalle
 
     `received` is the data that the client has already sent after MAGIC.
     """
-    async with asyncio.timeout(opening.limits.opening_s):
-        host, port = split_address("advertise-client", target.address)
-        leader, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port, ssl=target.tls)
+
+    async def attempt(dial: dialing.Dial) -> asyncio.Transport:
+        async with asyncio.timeout(opening.limits.opening_s):
+            return (await dial.connect(asyncio.Protocol, target.tls))[0]
+
+    leader = await dialing.reach(*split_address("advertise-client", target.address), attempt)
     if leader.is_closing() or client.is_closing() or (target.tls and not names_a_node(leader.get_extra_info("peercert"))):
         leader.abort()
         raise ConnectionError("a connection has closed, or the certificate is not a node's")

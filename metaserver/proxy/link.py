@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base import dialing
 from keelfs.base.errors import FormatError
 from keelfs.base.log import get_logger
 from keelfs.metaserver.access.caller import RemoteCaller
@@ -105,10 +106,16 @@ class ProxyLink(asyncio.Protocol):
         self._flush_due = False
 
     @classmethod
-    async def connect(cls, address: str, tls: ssl.SSLContext | None, on_fatal: Callable[[BaseException], None]) -> ProxyLink:
+    async def connect(
+        cls, address: str, tls: ssl.SSLContext | None, timeout_s: float, on_fatal: Callable[[BaseException], None]
+    ) -> ProxyLink:
         """Ask the node at this client address for a link. If it refuses, the link closes. Raises OSError."""
-        host, port = split_address("advertise-client", address)
-        transport, link = await asyncio.get_running_loop().create_connection(lambda: cls(on_fatal), host, port, ssl=tls)
+
+        async def attempt(dial: dialing.Dial) -> tuple[asyncio.Transport, ProxyLink]:
+            async with asyncio.timeout(timeout_s):
+                return await dial.connect(lambda: cls(on_fatal), tls)
+
+        transport, link = await dialing.reach(*split_address("advertise-client", address), attempt)
         if tls is not None and not names_a_node(transport.get_extra_info("peercert")):
             link.close()
             raise ConnectionError("its certificate belongs to the cluster, but not to a node")

@@ -243,8 +243,7 @@ class ProxiedSessions:
     async def _follow(self, leader: Member) -> str:
         """Keep a link to `leader` for as long as it leads. Returns "", or the reason why no link could be established."""
         try:
-            async with asyncio.timeout(TRUSTED_S):
-                link = await ProxyLink.connect(leader.client, self._tls(), self._resources.on_fatal)
+            link = await ProxyLink.connect(leader.client, self._tls(), TRUSTED_S, self._resources.on_fatal)
         except OSError as error:  # includes TimeoutError and ssl.SSLError
             self._is_behind = False
             return str(error) or "no answer"

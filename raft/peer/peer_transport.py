@@ -27,11 +27,15 @@ import random
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Protocol
 
+from keelfs.base import dialing
+from keelfs.base.addresses import hosts_of, join_address, split_address
 from keelfs.base.clock import Alarm
 from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
+from keelfs.base.resolver import resolver
 from keelfs.raft.api import LinkCounts
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
@@ -70,6 +74,10 @@ class PeerLimits:
     ping_s: float = 1.0  # silence before a ping is sent
     silence_s: float = 3.0  # silence before the connection is considered dead
     book_save_s: float = 30.0
+
+
+class _NotOpened(Exception):
+    """A dialed node has accepted the connection, but the handshake has failed. `PeerTransport.lost` reports why."""
 
 
 class Consensus(Protocol):
@@ -147,7 +155,8 @@ class PeerTransport:
         """Listen at host:port and dial the members; returns the bound address. Raises OSError."""
         self._loop = loop = asyncio.get_running_loop()
         host, port = split_address(listen)
-        self._server = await loop.create_server(self._accept, host or None, port)
+        ips = await dialing.listening_ips(host) if host else [""]
+        self._server = await loop.create_server(self._accept, ips if len(ips) > 1 else ips[0], port)
         bound = self._server.sockets[0].getsockname()
         self._ticked_at = self._saved_at = self._clock()
         self._next_tick.set(self._limits.ping_s / 2)
@@ -189,6 +198,8 @@ class PeerTransport:
         """Dial new members and disconnect removed ones, after a change of the membership."""
         membership = self._consensus.known_members()
         peer_names = self._others(membership)
+        for member in membership.members:
+            resolver.prefetch(hosts_of(member.peer, member.client, member.admin))
         self._refusals = {name: text for name, text in self._refusals.items() if name in membership}
         for name in self._dialers.keys() - peer_names:
             self._dialers.pop(name).stop()
@@ -274,23 +285,33 @@ class PeerTransport:
                 await self._dial_address(name, address)
 
     async def _dial_address(self, name: str, address: str) -> None:
+        try:
+            await dialing.reach(*split_address(address), partial(self._open_connection, name))
+        except _NotOpened:
+            pass
+        except (OSError, ValueError) as error:  # a timeout is an OSError, and an invalid address a ValueError
+            self._refusals.pop(name, None)
+            if self._log_throttle.due("unreachable", name, address):
+                log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
+
+    async def _open_connection(self, name: str, dial: dialing.Dial) -> None:
+        """Connect to a member, unless it has connected meanwhile. Raises OSError, _NotOpened."""
+        if self._closing or name in self._open:
+            return
         connection = self._connection(name, self._contexts.client() if self._contexts is not None else None)
         outcome = self._dials[connection] = self._loop.create_future()
         try:
-            host, port = split_address(address)
             try:
                 async with asyncio.timeout(self._limits.connection.handshake_s):
-                    await self._loop.create_connection(lambda: connection, host, port)
+                    await dial.connect(lambda: connection)
             except BaseException:
                 # If this task is cancelled right after connecting, uvloop closes the socket without calling `connection_lost`.
                 # asyncio does call it, but a second call is harmless.
                 connection.connection_lost(None)
                 raise
             await outcome
-        except (OSError, ValueError) as error:  # a timeout is an OSError, and an invalid host name a ValueError
-            self._refusals.pop(name, None)
-            if self._log_throttle.due("unreachable", name, address):
-                log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
+            if name not in self._open:
+                raise _NotOpened
         finally:
             del self._dials[connection]
             if connection.state is not ConnectionState.OPEN:
@@ -467,18 +488,6 @@ class PeerTransport:
         data = encode(message)
         self._last_encoded = (message, data) if len(data) <= _CACHED_BYTES_MAX else None
         return data
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split host:port or [host]:port. Raises ValueError."""
-    host, colon, port = address.rpartition(":")
-    if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"{address[:64]!r} is not host:port")
-    return host.removeprefix("[").removesuffix("]"), int(port)
-
-
-def join_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _rank(connection: PeerConnection) -> tuple[int, int]:

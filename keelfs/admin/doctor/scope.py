@@ -19,7 +19,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.process_ids import INVISIBLE, proc_path
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
+from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address, shared_addresses
 from keelfs.config.settings import Settings, settings
 from keelfs.config.target import (
     MountTableEntry,
@@ -179,7 +179,7 @@ def _logs_of(data: Path) -> list[Path]:
 
 def _is_mount_of(mount: MountTableEntry, remote: Remote) -> bool:
     try:
-        return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
+        return bool(shared_addresses(VolumeUrl.parse(mount.source).addresses, remote.clients))
     except ClientError:
         return False
 
@@ -193,7 +193,7 @@ def _servers_of(remote: Remote) -> list[Path]:
     data_dirs = []
     for data, probe in nodes.items():
         node = probe.result()
-        if isinstance(node, Remote) and node.clients[0] in remote.clients:
+        if isinstance(node, Remote) and shared_addresses(node.clients[:1], remote.clients):
             data_dirs.append(data)
     return data_dirs
 

@@ -20,13 +20,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.admin.node import all_groups, certificate_use, protection
 from keelfs.admin.node.protection import GroupBackups, VolumeProtection
 from keelfs.base import pods
+from keelfs.base.addresses import hosts_of
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.resolver import is_same_address, resolver
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.protos import admin_pb2, changelog_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from keelfs.rpc.admin_client import AdminClient
@@ -170,7 +172,8 @@ def query_group(addresses: Sequence[str], connect: Callable[[str], AbstractConte
     """
     with ThreadPoolExecutor(_THREADS, "look") as pool:
 
-        def ask(targets: Iterable[str]) -> dict[str, _Answer]:
+        def ask(targets: Sequence[str]) -> dict[str, _Answer]:
+            resolver.learn(hosts_of(*targets))  # here, because Ctrl-C would not end a wait in the pool
             return {answer.address: answer for answer in pool.map(lambda a: _ask(a, connect), dict.fromkeys(targets))}
 
         answers = ask(addresses)
@@ -247,7 +250,7 @@ def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cl
     moved = [
         node.name
         for node, member in zip(nodes, membership.members, strict=True)
-        if (node.peer, node.client, node.admin) != (member.peer, member.client, member.admin)
+        if not all(map(is_same_address, (node.peer, node.client, node.admin), (member.peer, member.client, member.admin)))
     ]
     nodes.sort(key=lambda node: node.name)
     best_status = next((answer.status for answer in answers.values() if answer.members is membership), None)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import socket
 import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import group_rules, joining, objections
 from keelfs.admin.volume import relocation
+from keelfs.base import dialing
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import parse_address
@@ -95,7 +95,7 @@ def add(client: AdminClient, nodes: Sequence[str], notify: Callable[[str], None]
 def _listens(address: str) -> bool:
     try:
         parsed = parse_address(address)
-        socket.create_connection((parsed.host, parsed.port), _CONNECT_S).close()
+        dialing.open_socket(parsed.host, parsed.port, _CONNECT_S).close()
     except (OSError, ClientError):
         return False
     return True

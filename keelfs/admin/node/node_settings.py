@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.addresses import canonical_address, is_wildcard
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import Address, parse_address
@@ -36,7 +37,6 @@ FORMAT: Final = 1
 PEER_OFFSET: Final = 2  # default distance of the peer port from the client port
 
 _SIZE_MAX: Final = 64 << 10
-_EVERYWHERE: Final = frozenset(("0.0.0.0", "::", "0"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,14 +117,14 @@ def check(settings: NodeSettings) -> None:
         ("admin", settings.admin_address),
         ("peer", settings.peer_address),
     ):
-        if parse_address(address).host in _EVERYWHERE:
+        if is_wildcard(parse_address(address).host):
             raise ClientError(
                 f"{address} means all addresses of this machine, which other machines cannot use; give the address that they "
                 f"connect to, with --advertise-{option} HOST:PORT",
                 exit_code=ExitCode.USAGE,
             )
     addresses = [settings.listen, settings.admin, settings.peer]
-    if len(set(addresses)) != len(addresses):
+    if len(set(map(canonical_address, addresses))) != len(addresses):
         raise ClientError("--listen, --admin and --peer need a port each", exit_code=ExitCode.USAGE)
     if len({bool(path) for path in (settings.tls_ca, settings.tls_cert, settings.tls_key)}) != 1:
         raise ClientError(

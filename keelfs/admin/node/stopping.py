@@ -18,7 +18,7 @@ from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.process_ids import id_in_proc
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import VolumeUrl, shared_addresses
 from keelfs.config.mounted import MountRecord
 from keelfs.config.target import MountTableEntry, keelfs_mounts
 
@@ -94,4 +94,5 @@ def _is_mount_of(mount: MountTableEntry, volume: VolumeUrl, *, any_volume: bool)
         url = VolumeUrl.parse(mount.source)
     except ClientError:
         return False
-    return (any_volume or url.volume == volume.volume) and set(url.addresses) <= set(volume.addresses)
+    is_candidate = any_volume or url.volume == volume.volume
+    return is_candidate and len(shared_addresses(url.addresses, volume.addresses)) == len(url.addresses)

@@ -25,6 +25,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.base.addresses import hosts_of, is_loopback
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import in_daemon_thread
@@ -42,7 +43,6 @@ from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient, admin
 
 _ASK_S: Final = 3.0
-_LOOPBACK: Final = ("127.", "localhost", "[::1]")
 
 
 class OwnerState(enum.Enum):
@@ -372,7 +372,7 @@ def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort)
 
 def _query_owner(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> _Finding:
     addresses = [address for address in owner.admins.split(",") if address]
-    if owner.host != socket.gethostname() and all(address.startswith(_LOOPBACK) for address in addresses):
+    if owner.host != socket.gethostname() and all(map(is_loopback, hosts_of(owner.admins))):
         doubt = f"can be reached only on the machine {owner.host}"
         return _Finding(OwnerState.LIVES, f"That cluster {doubt}. {_FORCE_ADVICE}", f"it {doubt}")
     return min([_query_node(owner, address, store, tls) for address in addresses], key=_weight, default=_SILENT)

@@ -98,8 +98,7 @@ def _by_names(text: str) -> ClonePath | None:
 
 def require_one_volume(source: ClonePath, target: ClonePath) -> None:
     """Check that both paths are in one volume, because a clone shares its data with the source. Raises ClientError."""
-    source_url, target_url = source.url, target.url
-    if source_url.volume != target_url.volume or not set(source_url.addresses) & set(target_url.addresses):
+    if not source.url.has_volume_of(target.url):
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
     parent = target.text if target.text.startswith(SCHEME) else str(located_name(target.text).parent)
     if mount_for(source.text, takes_token=True) != mount_for(parent, takes_token=True):

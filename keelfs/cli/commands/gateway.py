@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from keelfs.base import extras
+from keelfs.base.addresses import is_loopback
 from keelfs.base.background import ReadyPipe
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
@@ -19,7 +20,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
-from keelfs.metaserver.config import ServerError, is_loopback, split_address
+from keelfs.metaserver.config import ServerError, split_address
 
 _Url = Annotated[str, typer.Argument(help="The directory to serve: keel://host/volume[/path].")]
 

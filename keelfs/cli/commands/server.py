@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
+from keelfs.base.addresses import is_loopback
 from keelfs.base.background import PYTHON, ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
@@ -21,7 +22,7 @@ from keelfs.client.volume_url import parse_address
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
 from keelfs.config.target import admin_address
-from keelfs.metaserver.config import ServerError, is_loopback, split_address
+from keelfs.metaserver.config import ServerError, split_address
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

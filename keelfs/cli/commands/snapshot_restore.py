@@ -58,7 +58,7 @@ def restore(
 async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:
     url, path = volume_path(target)
     to_url, to_path = volume_path(to or target)
-    if to_url.volume != url.volume or not set(to_url.addresses) & set(url.addresses):
+    if not to_url.has_volume_of(url):
         raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
     path, to_path = path.strip(b"/"), to_path.strip(b"/")
     # Attach no higher in the tree than necessary, because a grant may cover only a subdirectory.

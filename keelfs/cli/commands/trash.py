@@ -207,7 +207,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
 def _path_in_volume(url: VolumeUrl, to: str) -> bytes:
     """Convert a path or URL to a path from the root of the volume `url`. Raises ClientError if it is in another volume."""
     other, path = volume_path(to)
-    if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
+    if not other.has_volume_of(url):
         raise ClientError(f"{to} is not on volume {url.volume!r}", exit_code=ExitCode.USAGE)
     return path
 

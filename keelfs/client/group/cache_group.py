@@ -105,7 +105,7 @@ class CacheGroup:
 
         Raises ClientError if the port cannot be opened.
         """
-        sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
+        sock, host = await open_port(self.settings.listen, self._servers)
         self._listener = MemberListener(sock, self.membership, self.settings, self.answers, self._network)
         self.membership.join(host, sock.getsockname()[1])
         await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)

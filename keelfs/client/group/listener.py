@@ -8,16 +8,17 @@ closed.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import math
 import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
-from keelfs.base import descriptor_limit
+from keelfs.base import descriptor_limit, dialing
+from keelfs.base.addresses import is_wildcard
 from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.resolver import resolver
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.group import handshake, protocol
@@ -33,29 +34,36 @@ _IDLE_S: Final = 600.0
 _ACCEPT_PAUSE_S: Final = 0.1
 
 
-def open_port(listen: Address | None, servers: Sequence[Address]) -> tuple[socket.socket, str]:
-    """Return a listening socket, and the IP address at which other members reach it. This call blocks. Raises ClientError."""
+async def open_port(listen: Address | None, servers: Sequence[Address]) -> tuple[socket.socket, str]:
+    """Return a listening socket, and the IP address at which other members reach it. Raises ClientError."""
     try:
-        host, port = (_route_to(servers), 0) if listen is None else (listen.host, listen.port)
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        host = _route_to(servers) if ipaddress.ip_address(address[0]).is_unspecified else str(address[0])
-        return socket.create_server(address, family=family, backlog=_STRANGERS_MAX), host
+        ip, port = (
+            (await _route_to(servers), 0) if listen is None else ((await dialing.listening_ips(listen.host))[0], listen.port)
+        )
+        host = await _route_to(servers) if is_wildcard(ip) else ip
+        return socket.create_server(
+            dialing.socket_address(ip, port), family=dialing.family_of(ip), backlog=_STRANGERS_MAX
+        ), host
     except OSError as error:
         problem = f"cannot listen for the cache group{f' on {listen}' if listen else ''}: {error.strerror}"
         raise ClientError(f"{problem}; choose another address with --group-listen", exit_code=ExitCode.USAGE) from error
 
 
-def _route_to(servers: Sequence[Address]) -> str:
+async def _route_to(servers: Sequence[Address]) -> str:
     """Return this machine's source address for the first server to which it has a route. Sends nothing. Raises OSError."""
-    try:
-        family, kind, _, _, address = socket.getaddrinfo(servers[0].host, servers[0].port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(address)
-            return str(probe.getsockname()[0])
-    except OSError:
-        if len(servers) == 1:
-            raise
-        return _route_to(servers[1:])
+    for server in servers:
+        try:
+            ips = await resolver.resolve_async(server.host)
+        except OSError as error:
+            failure, ips = error, ()
+        for ip in ips:
+            try:
+                with socket.socket(dialing.family_of(ip), socket.SOCK_DGRAM) as probe:
+                    probe.connect(dialing.socket_address(ip, server.port))
+                    return str(probe.getsockname()[0])
+            except OSError as error:
+                failure = error
+    raise failure
 
 
 class MemberListener:

@@ -35,6 +35,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.process_ids import machine_number, namespace_id
+from keelfs.base.resolver import resolver
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.node_note import ClusterAddresses, addresses_for_commands
 from keelfs.client.session.placement import LEADER, Placement
@@ -175,10 +176,16 @@ class Dialer:
         if addresses := self._usable(texts):
             self._endpoints.learn(addresses)
             self.placement.nodes = tuple(addresses[:LEARNED_MAX])
+            self._prefetch()
         if self._own_note is not None and self._current is not None:
             nodes = self.placement.nodes
             for_commands = addresses_for_commands(self._own_note.url.addresses, nodes, self._current, self._port_shift)
             self._own_note.keep(ClusterAddresses(self._cluster, tuple(map(str, nodes or [self._current])), for_commands))
+
+    def _prefetch(self) -> None:
+        """Look up the names of all nodes, so that a failover does not depend on the name servers."""
+        addresses = filter(None, (*self._endpoints.all, self.placement.named))
+        resolver.prefetch({address.host for address in addresses if self.access.refusal(address) is None})
 
     def _usable(self, texts: Iterable[str]) -> list[Address]:
         addresses = []
@@ -206,6 +213,8 @@ class Dialer:
         connection may be reused.
         """
         is_first = not self.placement.session
+        if is_first:
+            self._prefetch()
         try:
             connection = await self._search(first, others_only, last)
         except NotFound as failure:
@@ -243,6 +252,7 @@ class Dialer:
 
     async def better_node(self) -> Address | None:
         """Return a node that ranks above the current node and would serve the session now, if there is one."""
+        self._prefetch()
         for address in await self._better_nodes():
             if not await self._probe(address, _NO_SESSION_AT_LEADER, self._timeouts.proxy_s):
                 return address
@@ -440,7 +450,7 @@ class Dialer:
 
         "No such volume" does not count as a verdict if it comes from another Raft group, whose state may predate the volume.
         """
-        is_own_group = self._current is None or address in (self._current, *self.placement.nodes)
+        is_own_group = self._current is None or address.is_among((self._current, *self.placement.nodes))
         if ended.referral:
             self._has_groups = True
             self._is_referred_away |= is_own_group

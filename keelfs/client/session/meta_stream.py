@@ -9,11 +9,13 @@ import errno
 import socket
 import ssl
 import struct
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from keelfs.base import pods
+from keelfs.base import dialing, pods
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.redial import LEARNED_MAX
@@ -122,24 +124,45 @@ async def open_stream(
     if (reason := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, reason)
     tls = access.tls.current() if access.tls is not None else None
+
+    def attempt(dial: dialing.Dial) -> Awaitable[tuple[ClientStream, pb.Attached, float] | None]:
+        return _open(partial(ClientStream.open, dial, tls), attach, timeout_s, tls)
+
     for _ in range(_TRIES_IF_CUT):
-        if (opened := await _open(address, attach, timeout_s, tls, last)) is not None:
+        try:
+            if last is not None and last.stays:
+                opened = await _open(last, attach, timeout_s, tls)
+            else:
+                opened = await dialing.reach(address.host, address.port, attempt, _is_conclusive)
+        except socket.gaierror as error:
+            raise classify_disconnect(Disconnected(cause=error)) from None
+        if opened is not None:
             return opened
     reason = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
     raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {reason}")
 
 
+def _is_conclusive(error: Exception) -> bool:
+    """Whether the other addresses of a name need not be tried. They may be other nodes, which may know more than this one."""
+    if not isinstance(error, StreamEnded):
+        return True
+    return error.verdict and (error.end is not StreamEnd.LOST or error.hint is not None or bool(error.referral))
+
+
 async def _open(
-    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, last: ClientStream | None
+    source: ClientStream | Callable[[], Awaitable[ClientStream]],
+    attach: pb.Attach,
+    timeout_s: float,
+    tls: ssl.SSLContext | None,
 ) -> tuple[ClientStream, pb.Attached, float] | None:
     """Try once to connect and attach. Return None if the node has closed a TLS connection at once, without an answer."""
     stream, began_s = None, lease_time()
     try:
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
-            stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
+            stream = source if isinstance(source, ClientStream) else await source()
             # The lease counts from here, after the connect. A busy node can delay a connection for longer than a lease lasts.
             asked_s = lease_time()
-            if tls is None:  # without a handshake, any delay so far was the resolver's or the network's, not the node's
+            if tls is None:  # without a handshake, any delay so far was the network's, not the node's
                 began_s = asked_s
             attached = await stream.attach(attach)
     except TimeoutError:
@@ -168,9 +191,15 @@ async def round_trip_s(address: Address, timeout_s: float) -> float | None:
 
     The kernel's measurement is used, because a busy process would add its own delays.
     """
+
+    async def attempt(dial: dialing.Dial) -> asyncio.Transport:
+        # Otherwise a dead first address would use up the time of the others.
+        limit_s = timeout_s + dialing.HEAD_START_S * (len(dial.untried) - 1)
+        async with asyncio.timeout(limit_s):  # noqa: TID251  # always runs in a task
+            return (await dial.connect(asyncio.Protocol))[0]
+
     with contextlib.suppress(OSError):  # includes TimeoutError
-        async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
-            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)
+        transport = await dialing.reach(address.host, address.port, attempt)
         with contextlib.closing(transport):
             info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_RTT.size)
         return float(_TCP_INFO_RTT.unpack(info)[0]) / 1e6

@@ -19,16 +19,19 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.addresses import ip_of
 from keelfs.base.directory_syncs import make_directory
+from keelfs.base.errors import ClientError
 from keelfs.base.local_files import drafting
 from keelfs.base.log import get_logger
 from keelfs.client.session.redial import LEARNED_MAX
+from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from keelfs.client.volume_url import Address, VolumeUrl
+    from keelfs.client.volume_url import Address
 
 _log = get_logger(__name__)
 
@@ -51,20 +54,16 @@ def addresses_for_commands(
     `named` has the addresses in the URL, and `current` is the address in use. `nodes` has the addresses of the volume's Raft
     group, whose ports are `port_shift` above those of the first group.
     """
-    if current not in nodes:  # a single server, or a cluster behind NAT
+    if not current.is_among(nodes):  # a single server, or a cluster behind NAT
         if current in named:
             return tuple(map(str, named))
         nodes = [current]
     members = [replace(node, port=node.port - port_shift) for node in nodes]
     # Keep host names, which may be aliases of members. Drop IP addresses that no member has, which may belong to another
     # cluster by now. A Raft group other than the first need not run on all nodes, so in that case keep every address.
-    others = [address for address in named if port_shift or not _is_numeric(address.host)]
+    others = [address for address in named if port_shift or ip_of(address.host) is None]
     named_members = [address for address in named if address in members]
     return tuple(dict.fromkeys(map(str, (*named_members, *members, *others))))
-
-
-def _is_numeric(host: str) -> bool:
-    return ":" in host or host.replace(".", "").isdigit()
 
 
 class MemoryNote:
@@ -113,12 +112,12 @@ class NodeNote(MemoryNote):
                 fields = json.loads(file.read(_BYTES_MAX))
             if not isinstance(fields["nodes"], list):
                 raise TypeError("'nodes' is not a list")
-            if fields["url"] == str(self.url):
+            if VolumeUrl.parse(str(fields["url"])) == self.url:
                 lists = (tuple(map(str, fields.get(name, ())[:LEARNED_MAX])) for name in ("nodes", "for_commands"))
                 return ClusterAddresses(str(fields["cluster"]), *lists)
         except FileNotFoundError:
             pass
-        except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        except (OSError, ValueError, LookupError, TypeError, RecursionError, ClientError) as error:
             if self._last_error != repr(error):
                 self._last_error = repr(error)
                 _log.warning("cannot read the saved addresses of the cluster", path=str(self.path), why=self._last_error)

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.resolver import is_same_host
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protos.referral import PORT_SHIFTS
 from keelfs.protos.session_limits import CROWD
@@ -46,11 +47,11 @@ class Placement:
     leader: Address | None = None  # None if the cluster has no proxies
     round_trips_s: dict[Address, float] = field(default_factory=dict)  # the shortest round trip to each node reached
     seed: bytes = field(default=b"", repr=False)  # the session's secret, which the client knows before its first attach
-    _named: Address | None = field(init=False)
+    named: Address | None = field(init=False)  # the node in `preference`
     _measurements: Counter[Address] = field(init=False, default_factory=Counter)
 
     def __post_init__(self) -> None:
-        self._named = None if self.preference in (AUTO, LEADER) else parse_address(self.preference)
+        self.named = None if self.preference in (AUTO, LEADER) else parse_address(self.preference)
 
     @property
     def has_proxies(self) -> bool:
@@ -72,7 +73,7 @@ class Placement:
     @property
     def spreads(self) -> bool:
         """Whether the client chooses its node by rank, so that clients spread over the nodes. Otherwise it uses the leader."""
-        if self._named is not None:
+        if self.named is not None:
             return self.has_proxies or not self.session  # only the first attach tells whether there are proxies
         return self.preference == AUTO and self.has_proxies and (self.is_snapshot or self.sessions > FEW)
 
@@ -124,9 +125,11 @@ class Placement:
 
         If several nodes share the host, the node with the nearest port is chosen.
         """
-        if (named := self._named) is None:
+        if (named := self.named) is None:
             return None
-        candidates = [node for node in self.nodes if node.host == named.host and node.port - named.port in PORT_SHIFTS]
+        candidates = [
+            node for node in self.nodes if is_same_host(node.host, named.host) and node.port - named.port in PORT_SHIFTS
+        ]
         return min(candidates, key=lambda node: abs(node.port - named.port), default=named)
 
     def names_no_node(self, serving: Address) -> bool:
@@ -139,5 +142,5 @@ class Placement:
             return [self.leader] if is_proxied and self.leader is not None else []
         ranked = self.ranked()
         aliases = (address, None if is_proxied else self.leader)  # the URL may have another address for the leader
-        current_rank = next((rank for rank, node in enumerate(ranked) if node in aliases), len(ranked))
+        current_rank = next((rank for rank, node in enumerate(ranked) if node.is_among(filter(None, aliases))), len(ranked))
         return ranked[:current_rank]

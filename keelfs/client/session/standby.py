@@ -11,6 +11,7 @@ import ssl
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from keelfs.base import dialing
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import Address
 from keelfs.protocol.client_stream import ClientStream, Disconnected
@@ -65,13 +66,16 @@ class Standby:
             connection.stream.abort()
 
     async def _open(self, address: Address, request: pb.Standby, timeout_s: float) -> _Connection | None:
+        async def attempt(dial: dialing.Dial) -> _Connection:
+            async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
+                tls = self._tls()
+                stream = await ClientStream.open(dial, tls)
+                await stream.stand_by(request)
+            return _Connection(address, stream, tls)
+
         if self._access.refusal(address) is None:
-            with contextlib.suppress(TimeoutError, Disconnected):
-                async with asyncio.timeout(timeout_s):  # noqa: TID251  # always runs in a task
-                    tls = self._tls()
-                    stream = await ClientStream.connect(address.host, address.port, tls)
-                    await stream.stand_by(request)
-                return _Connection(address, stream, tls)
+            with contextlib.suppress(OSError, Disconnected):  # includes TimeoutError
+                return await dialing.reach(address.host, address.port, attempt)
         return None
 
     def _tls(self) -> ssl.SSLContext | None:

@@ -13,6 +13,7 @@ import http.client
 import importlib.resources
 import os
 import re
+import socket
 import ssl
 import time
 import urllib.request
@@ -22,7 +23,7 @@ from urllib.parse import unquote, urlsplit
 
 import urllib3
 
-from keelfs.base import no_proxy
+from keelfs.base import dialing, no_proxy
 from keelfs.base.buffers import Buffer, allocate
 from keelfs.base.log import quiet_library
 from keelfs.objects.object_store import ObjectStoreError
@@ -52,6 +53,31 @@ class HttpResponse(NamedTuple):
     headers: Mapping[str, str]  # case-insensitive
     body: Buffer
     ahead_s: float | None  # how far the server's clock is ahead of ours; None without a Date header
+
+
+class _Connection(urllib3.connection.HTTPConnection):
+    """Connects as the nodes do among themselves, so that a store stays reachable while name servers are slow or down."""
+
+    def _new_conn(self) -> socket.socket:
+        assert isinstance(self.timeout, float | int)
+        try:
+            sock = dialing.open_socket(self._dns_host, self.port, self.timeout, spread=True)
+        except OSError as error:
+            raise urllib3.exceptions.NewConnectionError(self, "no connection") from error
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock
+
+
+class _TlsConnection(_Connection, urllib3.connection.HTTPSConnection):
+    pass
+
+
+class _Pool(urllib3.HTTPConnectionPool):
+    ConnectionCls = _Connection
+
+
+class _TlsPool(urllib3.HTTPSConnectionPool):
+    ConnectionCls = _TlsConnection
 
 
 class Http:
@@ -107,7 +133,7 @@ class Http:
             proxy = proxy_for(url)
             options: Any = {"maxsize": _CONNECTIONS, "ssl_context": _tls() if url.startswith("https:") else None}
             if proxy is None:
-                self._pools[origin] = urllib3.PoolManager(**options)
+                manager = urllib3.PoolManager(**options)
             elif not proxy.lower().startswith(("http://", "https://")):
                 reason = "a proxy's URL starts with http:// or https://; check HTTPS_PROXY and HTTP_PROXY"
                 raise ObjectStoreError(f"cannot reach {_route(url)}: {reason}", transient=False)
@@ -115,7 +141,9 @@ class Http:
                 user = urllib3.util.parse_url(proxy).auth
                 login = urllib3.make_headers(proxy_basic_auth=unquote(user) if user else None)
                 proxy_tls = _tls() if proxy.startswith("https:") else None
-                self._pools[origin] = urllib3.ProxyManager(proxy, proxy_headers=login, proxy_ssl_context=proxy_tls, **options)
+                manager = urllib3.ProxyManager(proxy, proxy_headers=login, proxy_ssl_context=proxy_tls, **options)
+            manager.pool_classes_by_scheme = {"http": _Pool, "https": _TlsPool}
+            self._pools[origin] = manager
         return self._pools[origin]
 
 

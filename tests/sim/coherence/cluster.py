@@ -18,6 +18,7 @@ from types import SimpleNamespace
 from jepsen.history import Operation
 from keelfs.api import async_file, client, lent, runner
 from keelfs.base.chance import CHANCE
+from keelfs.base.resolver import Resolver
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.base.workers import Workers
 from keelfs.client.data.uploader import Uploader
@@ -25,7 +26,7 @@ from keelfs.client.operations import Caller
 from keelfs.client.session import dialer
 from keelfs.core import invariants
 from keelfs.core.cluster import formats
-from keelfs.metaserver import server
+from keelfs.metaserver import known_hosts, server
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.ports import ServedAddresses
@@ -84,6 +85,8 @@ def make_process_deterministic(world: World) -> None:
             module.in_daemon_thread = partial(in_thread, None)
     wal.HousekeepingThread = InlineHousekeeper
     server.Ports = _Ports
+    Resolver._literal = lambda _, host: host  # the simulated network routes by name
+    known_hosts.run = lambda *_: asyncio.sleep(0)
     Vitals.run = lambda *_: asyncio.sleep(0)  # it would probe the real disk
     on_host = SimpleNamespace(
         is_current=True,

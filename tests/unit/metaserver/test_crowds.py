@@ -383,12 +383,12 @@ async def test_a_client_that_waited_too_long_in_the_accept_queue_is_reset_and_ke
     assert (failure.is_transient, failure.is_crowded) == (True, True)
 
 
-async def test_a_slow_resolver_is_not_mistaken_for_an_overloaded_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_network_is_not_mistaken_for_an_overloaded_node(monkeypatch: pytest.MonkeyPatch) -> None:
     stream = mock.Mock(attach=mock.AsyncMock(side_effect=Disconnected()))
-    monkeypatch.setattr(meta_stream.ClientStream, "connect", connect := mock.AsyncMock(return_value=stream))
+    connect = mock.AsyncMock(return_value=stream)
     monkeypatch.setattr(meta_stream, "lease_time", lambda: 5.0 * connect.await_count)
     with pytest.raises(StreamEnded, match="--tls-ca"):
-        await meta_stream._open(Address("node", 1), pb.Attach(), 60, None, None)
+        await meta_stream._open(connect, pb.Attach(), 60, None)
 
 
 async def test_redirects_by_a_non_leader_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,7 @@ import pytest
 import uvloop
 
 from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.base.addresses import split_address
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.log.identity import NodeIdentity
@@ -25,7 +26,7 @@ from keelfs.raft.membership import Member, Membership
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
-from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport, split_address
+from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport
 from keelfs.raft.peer.peer_wire import PREFIX, PeerRefusal, decode, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles

@@ -17,6 +17,7 @@ from cryptography import x509
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probes import credentials
+from keelfs.base import dialing
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.protos.framing import MAGIC, framed
@@ -81,7 +82,7 @@ def _certificate(connection_test: Probe[_ConnectionTest], admin_host: str) -> fa
 
 def _connect(address: str, limit_s: float) -> socket.socket:
     parsed = parse_address(address)
-    return socket.create_connection((parsed.host, parsed.port), limit_s)
+    return dialing.open_socket(parsed.host, parsed.port, limit_s)
 
 
 def _tcp_info(connection: socket.socket) -> tuple[int, ...]:

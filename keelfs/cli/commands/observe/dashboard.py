@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keelfs.base import extras
+from keelfs.base.addresses import is_loopback, is_wildcard
 from keelfs.base.background import ReadyPipe
 from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
@@ -23,7 +24,7 @@ from keelfs.client.volume_url import Address
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.csi.names import NAMESPACE
-from keelfs.metaserver.config import ServerError, is_loopback, split_address
+from keelfs.metaserver.config import ServerError, split_address
 
 if TYPE_CHECKING:
     from keelfs.client.session.tls import ClientTlsFiles
@@ -77,7 +78,7 @@ def dashboard(
     observer = _observer(namespace) if kubernetes else None
     web_app = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
     with web_server.listen_on(host, port) as listening, contextlib.closing(clients):
-        display_host = socket.gethostname() if host in ("0.0.0.0", "::") else host
+        display_host = socket.gethostname() if is_wildcard(host) else host
         origin = f"{'https' if cert else 'http'}://{Address(display_host, listening.getsockname()[1])}"
 
         def ready() -> None:

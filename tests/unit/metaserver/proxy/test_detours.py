@@ -8,11 +8,13 @@ import errno
 import json
 import socket
 from collections.abc import Iterator
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import grpc
 import pytest
 
+from keelfs.base.dialing import Dial
 from keelfs.base.errors import ClientError
 from keelfs.client.session import dialer
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
@@ -20,6 +22,7 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.metaserver.admin import gate, relay
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.mirror import forwarded_sessions, other_cluster
+from keelfs.metaserver.mirror.channels import certificates
 from keelfs.metaserver.port import tunnel
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, link_pb2
@@ -43,8 +46,9 @@ CLOSED = "127.0.0.1:1"
 @pytest.fixture(autouse=True)
 def cut_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make connections of admin clients and other clusters to the leader fail."""
-    leader, connect, open_channel = site.leader.admin, socket.create_connection, other_cluster.open_channel
-    monkeypatch.setattr(socket, "create_connection", lambda to, *_: connect((to[0], 1) if leader.endswith(f":{to[1]}") else to))
+    leader, open_channel = site.leader.admin, other_cluster.open_channel
+    misled = SimpleNamespace(Dial=lambda host, port, ips: Dial(host, 1 if leader.endswith(f":{port}") else port, ips))
+    monkeypatch.setattr("keelfs.rpc.admin_client.dialing", misled)
     monkeypatch.setattr(other_cluster, "open_channel", lambda to, *rest: open_channel(CLOSED if to == leader else to, *rest))
 
 
@@ -148,7 +152,7 @@ async def test_a_relayed_stream_that_loses_its_rights_ends_but_its_connection_st
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
     monkeypatch.setattr(gate, "GRACE_S", 0)
     policy, mount = site.leader.server.policy, await site.mount(site.leader)
-    async with relay.open_channel(site.leader.admin, relay.certificates(site.followers[0].server.config.tls)) as channel:
+    async with relay.open_channel(site.leader.admin, certificates(site.followers[0].server.config.tls)) as channel:
         request = changelog_pb2.WatchRequest(from_now=True)
         stream = changelog_pb2_grpc.ChangelogStub(channel).Watch(request, metadata=((relay.CALLER_KEY, "127.0.0.1 admin"),))
         await anext(aiter(stream))

@@ -101,7 +101,7 @@ async def test_a_client_moves_to_a_better_node_and_notifies_the_old_one(site: Si
         await stat_root(meta)
         [session] = state_at(old).tables.all_sessions()
         stream = session.stream
-        meta.dialer.placement._named = parse_address(new.listen)
+        meta.dialer.placement.named = parse_address(new.listen)
         await until(lambda: str(meta.dialer.current) == new.listen, "the move")
         await stat_root(meta)
         assert (meta.session_id, stream.lease_ends_s - session.last_contact_s) == (session.id, pytest.approx(1.0))
@@ -361,7 +361,7 @@ async def test_an_idle_mount_keeps_its_proxy_connection_across_a_leader_change(s
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
         [session] = state_at(proxy).tables.all_sessions()
         monkeypatch.setattr(ProxiedSession, "on_client_frame", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
-        monkeypatch.setattr(ClientStream, "connect", None)
+        monkeypatch.setattr(ClientStream, "open", None)
         session.stream.lease_ends_s = 0.0
         await site.transfer_leadership(other)
         await until(lambda: meta.connector.reconnects, "the return on the same connection")
@@ -375,7 +375,7 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
         await stat_root(meta)
         session, successor = meta.session_id, proxy if leads_next else other
         # A client whose request has waited for a second probes the other nodes. The failed probes must not stop the client.
-        monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
+        monkeypatch.setattr(ClientStream, "open", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
         # On a busy machine, the transfer can outlast the lease on the caches, which would rightly end the stream.
         monkeypatch.setattr(meta.receiver, "_end_if_lapsed", lambda: False)
         await site.transfer_leadership(successor)

@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.metaserver.admin import relay
 from keelfs.metaserver.admin.changelog_service import ChangelogService
+from keelfs.metaserver.mirror.channels import certificates
 from keelfs.protos.referral import NO_RELAY
 from tests.kit.servers.raft_groups import groups
 from tests.unit.metaserver.access.token_site import signed_token
@@ -81,7 +82,7 @@ async def test_a_follower_relays_meta_calls_until_the_token_is_revoked(site: Sit
 
 
 async def test_relay_hops_are_limited_and_the_hop_count_of_a_client_is_ignored(site: Site) -> None:
-    hops, pem = (relay.HOPS_KEY, "+" * relay.HOPS_MAX), relay.certificates(site.leader.server.config.tls)
+    hops, pem = (relay.HOPS_KEY, "+" * relay.HOPS_MAX), certificates(site.leader.server.config.tls)
     async with at_follower(site) as call, relay.open_channel(site.followers[0].admin, pem) as channel:
         call.metadata += (hops,)
         await call.ok("Changelog.Sync", volume=site.volume)

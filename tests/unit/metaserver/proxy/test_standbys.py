@@ -71,7 +71,7 @@ async def test_a_mount_fails_over_to_its_standby_connection_when_its_node_dies(
     site: Site, meta: MetaClient, monkeypatch
 ) -> None:
     session = meta.session_id
-    monkeypatch.setattr(ClientStream, "connect", None)
+    monkeypatch.setattr(ClientStream, "open", None)
     lose_node(meta)
     await stat_root(meta)
     assert (str(meta.dialer.current), meta.session_id, len(port_of(site).standbys)) == (site.followers[1].listen, session, 0)

@@ -18,12 +18,13 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.base.addresses import join_address, split_address
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.log.record import LogEntry
 from keelfs.raft.peer import peer_wire as wire
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
-from keelfs.raft.peer.peer_transport import PeerLimits, join_address, split_address
+from keelfs.raft.peer.peer_transport import PeerLimits
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.waiting import until
 from tests.unit.raft.peer_nodes import (

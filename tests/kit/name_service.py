@@ -1,0 +1,34 @@
+"""A stand-in for the name servers of this process. Tests under tests/unit get one as the fixture `name_service`."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import Counter
+
+from keelfs.base.addresses import ip_of
+
+_getaddrinfo = socket.getaddrinfo
+
+
+class NameService:
+    """Answers from `records`. While `is_down` is set, lookups fail, and while `answering` is clear, they hang."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, list[str]] = {}
+        self.is_down = False
+        self.answering = threading.Event()
+        self.answering.set()
+        self.asked = Counter[str]()
+
+    def getaddrinfo(self, host, port, *arguments, **options):
+        """Replaces socket.getaddrinfo."""
+        if not isinstance(host, str) or ip_of(host) is not None or host in ("", "localhost", socket.gethostname()):
+            return _getaddrinfo(host, port, *arguments, **options)
+        self.asked[host] += 1
+        self.answering.wait()
+        if self.is_down:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        if not (ips := self.records.get(host.lower().removesuffix("."))):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [info for ip in ips for info in _getaddrinfo(ip, port, *arguments, **options)]
