@@ -28,6 +28,7 @@ from jepsen.errors import HarnessError
 from jepsen.founding import TIMEOUT_S, add_groups, found_cluster, make_certificates
 from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
+from jepsen.name_servers import DOMAIN, NameServers
 from jepsen.node import Node
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
@@ -118,8 +119,8 @@ class Cluster:
     """The processes of a cluster under test.
 
     `nodes` has the processes of the cluster's members, by name. `programs` has the same, plus the spare node that may join
-    later. `mounts` is keyed by host name. `disks`, `clocks`, `store` and `spare` are set only if the run's `equipment` asks for
-    them.
+    later. `mounts` is keyed by host name. `disks`, `clocks`, `store`, `name_servers` and `spare` are set only if the run's
+    `equipment` asks for them.
     """
 
     def __init__(self, home: Path, lab: Lab, hosts: Hosts, equipment: Equipment, module: Sequence[str] = KEELFS) -> None:
@@ -135,6 +136,7 @@ class Cluster:
         self._trash_days = hosts.trash_days
         self._module = tuple(module)
         self._session_ttl_s = equipment.session_ttl_s
+        self.name_servers = NameServers(lab.address) if equipment.names else None
         self._places = {name: self._place(name) for name in (*hosts.nodes, *filter(None, (hosts.spare,)))}
         self.plan = LocalPlan(home / "cluster", tuple(self._places[name] for name in hosts.nodes))
         self.disks = {name: Disk(self.data(name)) for name in self._places} if equipment.disks else {}
@@ -159,7 +161,8 @@ class Cluster:
         return AdminClient([node.admin for node in self._places.values()], timeout_s=20, tls=self.plan.client_tls)
 
     def _place(self, name: str) -> LocalNode:
-        return LocalNode(name, *(f"{self.lab.address[name]}:{port}" for port in PORTS))
+        host = self.lab.address[name] if self.name_servers is None else f"{name}.{DOMAIN}"
+        return LocalNode(name, *(f"{host}:{port}" for port in PORTS))
 
     def place(self, name: str) -> LocalNode:
         return self._places[name]
@@ -330,6 +333,16 @@ class Cluster:
                     if f"{self.mountpoint(name)} " in session.client
                 }
         return {}
+
+    def absent_mounts(self) -> list[str]:
+        """Return the mounts of the cluster itself that have no connected session. Raises ClientError."""
+        sessions: list[str] = []
+        for group in self.raft_groups:
+            if leader := self.leader(group):
+                with self.connect(self._admin_address(leader, group)) as admin:
+                    sessions += [session.client for session in admin.status().sessions if session.connected]
+        own = [name for name, mount in self.mounts.items() if self.mirror is None or self.mirror.url not in mount.arguments[1]]
+        return [name for name in own if not any(f"{self.mountpoint(name)} " in session for session in sessions)]
 
     def start_nodes(self, names: Iterable[str]) -> None:
         """Start these nodes at the same time, as after a power failure."""

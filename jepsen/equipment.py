@@ -14,6 +14,7 @@ class Equipment:
 
     - `disks`, `clocks`: each node has its own disk, or its own fake clock.
     - `store`: file data is stored on an S3 server.
+    - `names`: nodes and mounts know the nodes by name, and the lab has name servers.
     - `spare`: there is a host for one more node.
     - `mirror`, `group`, `job`: the workload must provide a mirror, a cache group, or a job that publishes checkpoints.
     - `key`: the cache group's volume is encrypted.
@@ -28,6 +29,7 @@ class Equipment:
     disks: bool = False
     clocks: bool = False
     store: bool = False
+    names: bool = False
     spare: bool = False
     mirror: bool = False
     group: bool = False

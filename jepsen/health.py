@@ -91,6 +91,7 @@ EXPECTED: Final = {
     "delay_packets": Expected("network-poor", "ms", seed=5, may_warn=True),
     "flip_cached_bits": Expected("cache-disk-damaged cache-disk-out", _MEMBER, may_warn=True),
     "old_key": Expected("mount-lacks-key", _MEMBER, may_warn=True),
+    **_rows("first_name_server_dead slow_name_servers all_name_servers_dead", Expected()),
     # Planned changes.
     **_rows("restart_all replace_node add_node swap_node move_volume move_and_abort", Expected()),
 }

@@ -45,6 +45,7 @@ _SHORT: Final = (
     ("mirrors", "mirror"),
     ("versions", "mixed-store"),
     ("names", "members"),
+    ("register", "name-servers"),
     ("register", "cut-leader"),
     ("changes", "mixed"),
     ("appends", "store"),

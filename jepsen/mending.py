@@ -18,6 +18,8 @@ def heal(cluster: Cluster) -> None:
         clock.set(0.0, 1.0)
     if cluster.store is not None:
         cluster.store.set_fault("")
+    if cluster.name_servers is not None:
+        cluster.name_servers.heal()
     had_full_disk = _heal_disks(cluster)
     for group in cluster.raft_groups:
         down_marker(cluster.home, group).unlink(missing_ok=True)

@@ -10,6 +10,7 @@ from pathlib import Path
 from jepsen.network import Lab, run
 from jepsen.programs import Program
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
+from keelfs.client.volume_url import parse_address
 from keelfs.tls.certificates import make_node
 
 
@@ -30,7 +31,7 @@ class Mirror:
         """Create the mirror from the source's current state, and start it. Raises LabError, ProgramError."""
         certs = self._data.with_name("mirror-certs")
         shutil.copytree(self._source.certs, certs)
-        make_node(certs, self.name, [self._lab.address[self.name], "127.0.0.1"])
+        make_node(certs, self.name, [parse_address(self._place.listen).host, "127.0.0.1"])
         options = ["--source", self._source.nodes[0].listen, "--data", self._data, "--name", self.name]
         options += ["--listen", self._place.listen, "--peer", self._place.peer, "--certs", certs]
         run(*self._lab.prefix(self.name), sys.executable, "-m", "keelfs", "mirror", "create", *options)

@@ -19,6 +19,7 @@ from jepsen.faults import (
     disks,
     groups,
     jobs,
+    lookups,
     members,
     mirrors,
     networks,
@@ -217,6 +218,12 @@ _ALL: Final = (
         "a node is replaced by an empty one, a fourth one joins, or takes the place of another one",
         (members.replace_node, members.add_node, members.swap_node),
         needs=Equipment(spare=True),
+    ),
+    Nemesis(
+        "name-servers",
+        "nodes restart while the first name server is dead, or all are slow or dead: the cluster recovers meanwhile",
+        (lookups.first_name_server_dead, lookups.slow_name_servers, lookups.all_name_servers_dead),
+        needs=Equipment(names=True),
     ),
     Nemesis(
         "mirror",

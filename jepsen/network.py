@@ -33,7 +33,7 @@ from jepsen.late_packets import QUEUE, LatePackets, open_queue
 PREFIX: Final = "keelnet"
 CLIENT: Final = "client"
 _NET: Final = "10.213.0."
-_HUB: Final = 254
+HUB_ADDRESSES: Final = (f"{_NET}254", f"{_NET}253")  # one for each name server
 _CLIENT: Final = 100
 _CLONE_NEWNET: Final = 0x40000000  # setns(2)
 _NUMBERS: Final = itertools.count(1)
@@ -166,7 +166,9 @@ class Lab:
         hub = self.namespace("hub")
         run("ip", "netns", "add", hub)
         run("ip", "-n", hub, "link", "add", "br0", "type", "bridge", "forward_delay", 0)
-        run("ip", "-n", hub, "addr", "add", f"{_NET}{_HUB}/24", "dev", "br0")
+        for address in HUB_ADDRESSES:
+            run("ip", "-n", hub, "addr", "add", f"{address}/24", "dev", "br0")
+        run("ip", "-n", hub, "link", "set", "lo", "up")
         run("ip", "-n", hub, "link", "set", "br0", "up")
         for host, address in self.address.items():
             namespace = self.namespace(host)

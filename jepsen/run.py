@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen import disk, group, network, pods, worker
+from jepsen import disk, group, name_servers, network, pods, worker
 from jepsen.checkers.elections import LOGGED_S
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
@@ -135,6 +135,8 @@ def _is_promised(workload: str, nemesis: str) -> bool:
     spares_programs, needs = NEMESES[nemesis].spares_programs, NEMESES[nemesis].needs
     if (needs.moves and workload in IN_FIRST_GROUP) or (workload in (*VOLUMES, *WITH_LIVE_MOUNTS) and not spares_programs):
         return False
+    if needs.names and workload == "grpc":  # its client is not ours, and looks the names up itself
+        return False
     if needs.restores:
         return workload in WITH_RESTORES
     return spares_programs if workload in WITH_ABSENCES else not needs.expiry
@@ -227,6 +229,8 @@ def run(plan: Plan, results: Path, report: Callable[[str], None], work: Callable
     folder.mkdir(parents=True)
     home = Path(tempfile.mkdtemp(prefix="jepsen-", dir=_scratch()))
     home.chmod(0o755)  # the colleague walks through it
+    if NEMESES[plan.nemesis].needs.names:
+        name_servers.isolate()  # before the janitor starts, which must see the run's mounts
     janitor = Janitor(home)
     run_log = RunLog()
     try:
@@ -237,7 +241,7 @@ def run(plan: Plan, results: Path, report: Callable[[str], None], work: Callable
             if plan.workload in ("coherence", "snapshots") and NEMESES[plan.nemesis].at_once > 1:
                 # With a faster clock, the leader would expire a partitioned mount's lease too early.
                 cluster.clock_rate_max = CLOCK_RATE_MAX
-            with cluster:
+            with cluster.name_servers.serving(home) if cluster.name_servers else contextlib.nullcontext(), cluster:
                 report("starting the cluster")
                 cluster.start()
                 (work or _work)(plan, cluster, run_log, report)
