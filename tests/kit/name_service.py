@@ -7,16 +7,18 @@ import threading
 from collections import Counter
 
 from keelfs.base.addresses import ip_of
+from tests.kit.waiting import let_pass
 
 _getaddrinfo = socket.getaddrinfo
 
 
 class NameService:
-    """Answers from `records`. While `is_down` is set, lookups fail, and while `answering` is clear, they hang."""
+    """Answers from `records`, after `delay_s`. Lookups fail while `is_down`, and hang while `answering` is clear."""
 
     def __init__(self) -> None:
         self.records: dict[str, list[str]] = {}
         self.is_down = False
+        self.delay_s = 0.0
         self.answering = threading.Event()
         self.answering.set()
         self.asked = Counter[str]()
@@ -27,6 +29,7 @@ class NameService:
             return _getaddrinfo(host, port, *arguments, **options)
         self.asked[host] += 1
         self.answering.wait()
+        let_pass(self.delay_s, "a slow name server")
         if self.is_down:
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         if not (ips := self.records.get(host.lower().removesuffix("."))):

@@ -363,13 +363,14 @@ async def test_a_client_that_waited_too_long_in_the_accept_queue_is_reset_and_ke
     monkeypatch.setattr(client_port, "QUEUED_MAX_S", 0.02)
     monkeypatch.setattr(meta_stream, "_REJECTED_WITHIN_S", 0)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if has_tls else None
+    access = mock.Mock(refusal=lambda _: None, tls=tls and mock.Mock(current=lambda: tls))
     port = client_port.FramedListener(LoneNode(lambda: STARTING), pytest.fail)
     listen = port._listen
     monkeypatch.setattr(port, "_listen", lambda listening: None)
     address = Address(*await port.start("127.0.0.1", 0))
     (poller := select.poll()).register(*port._sockets)
     try:
-        attempt = asyncio.create_task(meta_stream._open(address, pb.Attach(), 60, tls, None))
+        attempt = asyncio.create_task(meta_stream.open_stream(address, pb.Attach(), 60, access))
         await until(lambda: poller.poll(0), "the connection")
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as younger:
             await until(lambda: listener.Arrival.of(younger).waited_s > client_port.QUEUED_MAX_S, "an overdue connection")

@@ -41,6 +41,7 @@ from keelfs.objects.object_store import (
     without_retries,
 )
 from keelfs.transfer import uploads
+from tests.kit.name_service import NameService
 from tests.kit.real.cluster import Cluster
 from tests.kit.stores.fake_store import Call, FakeStore, certificates
 from tests.kit.stores.object_servers import CREDENTIALS, SECRET, free_port
@@ -235,6 +236,16 @@ def test_a_wrong_endpoint_is_reported_soon_but_an_outage_is_retried() -> None:
             faults.retried(refused, partial(bool, is_known), pauses.append)
         assert caught.value.transient
     assert sum(waited_s[False]) < 1 < 7 < sum(waited_s[True])
+
+
+def test_a_store_stays_reachable_while_no_name_server_answers(
+    connect: Connect, fake: FakeStore, name_service: NameService
+) -> None:
+    name_service.records["store.lab.test"] = ["127.0.0.5", "127.0.0.1"]
+    url = f"s3://bucket?endpoint={fake.endpoint.replace('127.0.0.1', 'store.lab.test')}"
+    connect(url).put("x", [b"data"])
+    name_service.is_down = True
+    assert bytes(connect(url).get("x")) == b"data"
 
 
 def test_a_dns_failure_is_transient(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
