@@ -640,5 +640,6 @@ WITHOUT_ROW: Final = {
         "Admin.DismissLostChanges",
     ),
     "it rewrites one record of a bounded size": ("NoteSession",),
+    "it charges the directories above one file, as a create does": ("CountRemoved",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -78,6 +78,9 @@ _account_unpack: Final = _ACCOUNT.unpack
 #: An account with limits adds the fields of Limits, the time since which a soft limit has been exceeded, and whether the limits
 #: are the defaults.
 _ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIqQQQQIQQqB")
+#: Either kind of account ends with `repeated` and `unnamed`, unless both are zero.
+_ACCOUNT_END: Final = struct.Struct(">QQQQ")
+_ZERO: Final = Usage(0, 0)
 
 
 class DeleteQueueEntry(NamedTuple):
@@ -145,6 +148,8 @@ class AccountRecord(NamedTuple):
     # For directories only: the time of day at which the directory was moved into its current parent, or 0 if it was created
     # there.
     moved_ns: int = 0
+    repeated: Usage = _ZERO  # the part of `bytes` and `files` that counts a file a second time (space/links.py)
+    unnamed: Usage = _ZERO  # removed files that are open (space/unnamed.py); they are not in `bytes` and `files`
 
 
 class ChargedNames(NamedTuple):
@@ -517,10 +522,11 @@ def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, mov
 
 
 def encode_account(account: AccountRecord) -> bytes:
-    parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns = account
+    parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns, repeated, unnamed = account
+    end = b"" if repeated == unnamed == _ZERO else _ACCOUNT_END.pack(*repeated, *unnamed)
     if limits is None:
-        return encode_usage(parent, used, files, dirs, height, moved_ns)
-    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited)
+        return encode_usage(parent, used, files, dirs, height, moved_ns) + end
+    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited) + end
 
 
 def parent_of_account(value: bytes) -> int:
@@ -531,19 +537,23 @@ def parent_of_account(value: bytes) -> int:
 
 
 def decode_account(value: bytes) -> AccountRecord:
-    parent, used, files, dirs, height, moved_ns, limits, since_ns, inherited = account_fields(value)
-    return tuple.__new__(AccountRecord, (parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns))  # faster
+    parent, used, files, dirs, height, moved_ns, limits, since_ns, inherited, repeated, unnamed = account_fields(value)
+    fields = (parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns, repeated, unnamed)
+    return tuple.__new__(AccountRecord, fields)  # faster
 
 
 #: The fields of an AccountRecord in the order in which they are stored: `height` and `moved_ns` follow `dirs`.
-AccountFields = tuple[int, int, int, int, int, int, Limits | None, int, bool]
+AccountFields = tuple[int, int, int, int, int, int, Limits | None, int, bool, Usage, Usage]
 
 
 def account_fields(value: bytes) -> AccountFields:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
-        return _account_unpack(value)[1:] + (None, 0, False)  # noqa: RUF005  # faster than unpacking
+        return _account_unpack(value)[1:] + (None, 0, False, _ZERO, _ZERO)  # noqa: RUF005  # faster than unpacking
+    if (start := len(value) - _ACCOUNT_END.size) in (_ACCOUNT_BYTES, _ACCOUNT_LIMITED.size):
+        repeated_bytes, repeated_files, *unnamed = _ACCOUNT_END.unpack_from(value, start)
+        return (*account_fields(value[:start])[:9], Usage(repeated_bytes, repeated_files), Usage(*unnamed))
     parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
-    return parent, used, files, dirs, height, moved_ns, Limits(*limits), since_ns, bool(inherited)
+    return parent, used, files, dirs, height, moved_ns, Limits(*limits), since_ns, bool(inherited), _ZERO, _ZERO
 
 
 # --- records with text ------------------------------------------------------------------------------------------------

@@ -630,7 +630,7 @@ class SetQuota(Op):
 
     volume: int
     kind: int  # QUOTA_*
-    number: int  # inode, uid or gid; accounts.DEFAULT_ID for the limits of new users or groups
+    number: int  # inode, uid or gid; accounts.DEFAULT_ID for the default limits
     limits: Limits | None
 
 
@@ -776,9 +776,18 @@ class GrowClone(Op):
 @operation("recharge", "ops.recharge.apply", Does.RESIZE, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume="of_ino", sent=None)  # fmt: skip
 class Recharge(Op):
-    """Charge the next batch of directories in a hard-linked file's backlog for the file's current size."""
+    """Take the next step of a backlog, which belongs to a hard-linked file or to a moved directory that has such files."""
 
     ino: Ino
+
+
+@operation("count_removed", "ops.count_removed.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=11,
+    volume="of_ino", sent=None)  # fmt: skip
+class CountRemoved(Op):
+    """Record whether a removed file is open, and so counts for its quotas."""
+
+    ino: Ino
+    is_open: bool
 
 
 @operation("drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,

@@ -92,6 +92,9 @@ POSITION: Final = b"@"
 LOST_SESSION: Final = b"%"
 LOST_DIRECTORY: Final = b"&"
 LOST_REPORT: Final = b"="
+COUNTED: Final = b"("
+LINKED_BELOW: Final = b")"
+UNNAMED: Final = b"~"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -104,7 +107,15 @@ TABLE: Final = (
     KeyKind(
         LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"
     ),
-    KeyKind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
+    KeyKind(
+        BACKLOG,
+        "file with directories to recharge; moved directory with files to recount",
+        "ino u64",
+        "last directory or file done u64, whether a round follows u8",
+    ),
+    KeyKind(COUNTED, "where those names are counted", "ino u64, parent u64", "version u8, count u32, directories u64"),
+    KeyKind(LINKED_BELOW, "hard-linked file below a directory", "directory u64, ino u64", "parents u32, names u32, bytes u64"),
+    KeyKind(UNNAMED, "removed file that is open", "ino u64", "version u8, bytes u64, `.trash` or 0 u64, keys of its accounts"),
     KeyKind(ORPHAN, "orphan", "ino u64", "version u8, its former ancestors; nlink is 0"),
     KeyKind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     KeyKind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
@@ -144,14 +155,17 @@ TABLE: Final = (
         "about the state itself",
         "name",
         "the format of the state; the time of the last entry, ns; a mirror's source and position; epoch and fence; "
-        "the lag of stalled backups",
+        "the lag of stalled backups; the last file whose hard links are counted",
     ),
     KeyKind(LOCKS, "locks of an inode", "ino u64, kind u8", "the held locks, and the waiting requests in order"),
     KeyKind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
     KeyKind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
     KeyKind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
     KeyKind(
-        TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; last move; limits"
+        TREE,
+        "account of a directory",
+        "ino u64",
+        "parent u64; bytes, files, directories, levels below it; last move; limits; repeated and unnamed bytes and files",
     ),
     KeyKind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as for a directory, parent 0"),
     KeyKind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
@@ -251,6 +265,7 @@ REHEARSAL: Final = b"Mrehearsal"  # the result of the last rehearsal of a restor
 BACKUP_LAG: Final = b"Mlag"  # since when the backups lack changes, while they are stalled
 RELEASED: Final = b"Mreleased"  # with a volume: up to when its deletions do not wait for the backups
 AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a move from a group with higher versions
+UNCOUNTED: Final = b"Mlinks"  # hard links of files with higher numbers may not be counted yet (space/links.py)
 
 MOVES: Final = MOVE + b"v"
 RECEIVED: Final = MOVE + b"k"
@@ -288,6 +303,10 @@ symlink: Final = partial(_KEY_U64, SYMLINK)
 link: Final = partial(_KEY_U64_U64, LINK)
 links: Final = partial(_KEY_U64, LINK)
 backlog: Final = partial(_KEY_U64, BACKLOG)
+counted: Final = partial(_KEY_U64_U64, COUNTED)
+linked_below: Final = partial(_KEY_U64_U64, LINKED_BELOW)
+all_linked_below: Final = partial(_KEY_U64, LINKED_BELOW)
+unnamed: Final = partial(_KEY_U64, UNNAMED)
 orphan: Final = partial(_KEY_U64, ORPHAN)
 pending_deletion: Final = partial(_KEY_U64, DELETE_QUEUE)
 slice_refs: Final = partial(_KEY_U64, SLICE_REFS)

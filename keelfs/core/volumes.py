@@ -47,7 +47,7 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot | ops.SetPolicy) -> int:
+def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CountRemoved | ops.CreateSnapshot | ops.SetPolicy) -> int:
     return _of_inode(txn, op.ino)
 
 
@@ -146,6 +146,9 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.SYMLINK: _by_inode,
     keys.LINK: _by_inode,
     keys.BACKLOG: _by_inode,
+    keys.COUNTED: _by_inode,
+    keys.LINKED_BELOW: lambda txn, key, value: _of_inode(txn, keys.number_at(key, 9)),  # the directory may be gone
+    keys.UNNAMED: _by_inode,
     keys.ORPHAN: _by_inode,
     keys.TREE: _by_inode,
     keys.REMOVAL: _by_inode,

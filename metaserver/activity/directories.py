@@ -14,7 +14,7 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from keelfs.base.paced import paced
-from keelfs.core import codec, keys
+from keelfs.core import keys
 from keelfs.core.codec import AccountRecord
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
@@ -61,7 +61,7 @@ def account(txn: ReadTxn, ino: int) -> AccountRecord | None:
     """The directory's account; None if it is gone or damaged."""
     with contextlib.suppress(CorruptState):
         if (value := txn.get(keys.tree(ino))) is not None:
-            return codec.decode_account(value)
+            return quotas.decode_contents(value)
     return None
 
 

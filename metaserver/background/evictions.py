@@ -24,7 +24,7 @@ from keelfs.core.inode.usage import UNIT, ledger
 from keelfs.core.model import Ino, Usage
 from keelfs.core.operations import types_that
 from keelfs.core.ops.set_quota import OWNERS
-from keelfs.core.space import budgets
+from keelfs.core.space import budgets, quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 
@@ -171,5 +171,5 @@ class Evictions:
             for leaving in (budget.other, *[self._excess(key, volume) for key in busy]):
                 used = budgets.plus(used, leaving, -1)
             return budgets.excess(used, settings.capacity)
-        limits = budgets.limits_of(self._txn, account)
+        limits = quotas.limits_of(self._txn, account)
         return budgets.NOTHING if limits is None else budgets.excess(budget.kept, limits.budget)

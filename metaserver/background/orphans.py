@@ -49,7 +49,6 @@ class Orphans:
         self._txn = txn
         self._writes = writes
         self._is_open = open_files.held
-        open_files.on_free = self.freed
         self._arrived: set[int] = set()  # volumes that have moved here, and whose open files are not known yet
         self._orphans: set[int] = set()
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became reapable
@@ -61,6 +60,11 @@ class Orphans:
     @property
     def count(self) -> int:
         return len(self._orphans)
+
+    @property
+    def is_in_grace(self) -> bool:
+        """Whether earlier sessions may have files open that they have not reported yet."""
+        return self._grace
 
     def load(self, inodes: Iterable[int]) -> None:
         """Load the orphans from the state, at the start or after a volume has arrived. Call `end_grace` afterwards."""

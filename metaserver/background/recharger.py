@@ -1,11 +1,13 @@
-"""Finishes charging a file's new size to its directories, for files with very many hard links (core/ops/recharge.py).
+"""Finishes the accounting of hard links that does not fit into one operation (core/ops/recharge.py).
 
-The backlogs are in the state, so a new leader continues them. The files take turns, one step each.
+The backlogs and the migration are in the state, so a new leader continues them. They take turns, one step each.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -17,6 +19,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Ino
+from keelfs.core.space import links
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
 from keelfs.metaserver.replica.background_share import BackgroundShare
@@ -32,18 +35,23 @@ IDLE_S: Final = 1.0
 async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare) -> None:
     """Work off backlogs until cancelled."""
     while True:
-        key, pause_s = b"", IDLE_S
-        while (pair := next(txn.scan(keys.BACKLOG, key), None)) is not None:
-            key, value = pair
+        pause_s = IDLE_S
+        for due in _due(txn):
             try:
-                if _is_here(txn, key):
-                    ino, after = Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
-                    if await _step(txn, writes, leases, share, ino, after):
-                        pause_s = 0.0
+                if (ino := due()) and _is_here(txn, keys.inode(ino)) and await _step(txn, writes, leases, share, Ino(ino)):
+                    pause_s = 0.0
             except (CorruptState, ReplicationError) as error:
                 _log.warning("charging the directories of a file is delayed", reason=str(error))
             await asyncio.sleep(0)
         await asyncio.sleep(pause_s)
+
+
+def _due(txn: ReadTxn) -> Iterator[Callable[[], int]]:
+    """Yield functions that return an inode with work to do, or 0. They raise CorruptState."""
+    key = b""
+    while (pair := next(txn.scan(keys.BACKLOG, key), None)) is not None:
+        yield partial(keys.number_at, key := pair[0])
+    yield partial(links.next_uncounted, txn)
 
 
 def _is_here(txn: ReadTxn, key: bytes) -> bool:
@@ -55,14 +63,16 @@ def _is_here(txn: ReadTxn, key: bytes) -> bool:
     return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 
 
-async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare, ino: Ino, after: int) -> bool:
+async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare, ino: Ino) -> bool:
     """Log one Recharge step, and return whether it succeeded.
 
     If the step could use up quota that is set aside for leaseholders, their leases are recalled first (invariant L3).
     """
     inode, headroom = load_known(txn, ino), leases.headroom
+    backlog = txn.get(keys.backlog(ino))
+    after = 0 if backlog is None else codec.decode_backlog(backlog)[0]
     scope = headroom.scope(inode.volume, ancestors.parents_of(txn, inode, after))
-    cost_bytes = bytes_of(inode) * inode.nlink
+    cost_bytes = 0 if backlog is None or inode.is_dir else bytes_of(inode) * inode.nlink
     displaced = headroom.displaced(scope, cost_bytes)
     headroom.count_change(scope, cost_bytes, 1)
     try:

@@ -14,6 +14,7 @@ from keelfs.core.entry import Reap
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.background.open_removals import OpenRemovals
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
@@ -75,6 +76,8 @@ class BackgroundWork:
         self._mirrors = mirrors
         self.share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
         self.orphans: Final = Orphans(store, writes, tables.open_files, share)
+        self.open_removals: Final = OpenRemovals(store, writes, tables.open_files, self.orphans, tables.reservations.unlimited)
+        tables.open_files.on_free = self._on_free
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes: Final = Deletes(
             self, resources.clock, delay_s=resources.config.delete_delay_s, applied_ago=resources.time.applied_ago()
@@ -93,6 +96,7 @@ class BackgroundWork:
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
             tasks.start("marks", self.marks.run)
         tasks.start("reaper", self.orphans.run)
+        tasks.start("open removed files", self.open_removals.run)
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
         tasks.start(
@@ -115,7 +119,12 @@ class BackgroundWork:
     def end_grace(self) -> None:
         """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""
         self.orphans.end_grace()
+        self.open_removals.survey()
         self.sweeper.allow()
+
+    def _on_free(self, ino: int) -> None:
+        self.orphans.freed(ino)
+        self.open_removals.freed(ino)
 
     def drop_session(self, session: LiveSession) -> None:
         self.deletes.drop_session(session)

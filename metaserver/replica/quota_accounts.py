@@ -65,7 +65,7 @@ def changed_limits(stored: AccountRecord, request: admin_pb2.SetQuotaRequest) ->
 
 def to_message(txn: ReadTxn, volume: Volume, owned: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
     """Convert an account to a Quota message of the admin protocol."""
-    stored, limits = owned.held, owned.held.limits
+    stored, limits = quotas.with_unnamed(owned.held), owned.held.limits
     quota = admin_pb2.Quota(
         volume=volume.name,
         kind=admin_pb2.QuotaKind.ValueType(owned.kind),

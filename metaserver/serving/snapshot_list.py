@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from keelfs.core import codec, keys, reads
+from keelfs.core import keys, reads
 from keelfs.core.data import slices
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, is_owner, require
@@ -20,6 +20,7 @@ from keelfs.core.ops.snapshot import resolve_path
 from keelfs.core.snapshots import catalog, namespace, removal, schedule
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.guard import Guard
 from keelfs.protocol import wire
@@ -119,7 +120,7 @@ def _describe(txn: ReadTxn, snapshot: Snapshot, info: pb.SnapshotInfo, after: by
     info.period, info.backup, info.root = snapshot.period, snapshot.scope is Scope.BACKUP, namespace.root_of(snapshot)
     info.holds.extend(snapshot.holds)
     if (value := SnapshotView(txn, snapshot).get(keys.tree(snapshot.directory))) is not None:
-        account = codec.decode_account(value)
+        account = quotas.decode_contents(value)
         info.size, info.files, info.directories = account.bytes, account.files, account.dirs
     info.kept_bytes, info.kept_inodes = catalog.space(txn, snapshot.volume, snapshot.number)
     dropped, info.frees_next, work = removal.would_drop(txn, snapshot.volume, snapshot.number, after[:_KEY_MAX], limit)

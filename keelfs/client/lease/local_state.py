@@ -30,6 +30,7 @@ from keelfs.core.model import DIRECTORY_TYPE, LEASED_LEVELS, Inode, StateSetting
 from keelfs.core.operations import OPERATIONS, function
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.budgets import Stage
+from keelfs.core.space.links import LinkCounter, Shift
 from keelfs.core.space.removals import Removals
 from keelfs.core.tree import directory, inode_removal, trash
 from keelfs.core.tree.inode_creation import Template
@@ -71,6 +72,12 @@ class _NoBudgets(Removals):
         return inode._replace(flags=inode.flags & ~TRASHED) if inode.flags & TRASHED else inode
 
 
+class _NoLinks(LinkCounter):
+    def __init__(self) -> None: ...
+
+    def count(self, inode: Inode, *parents: int) -> None: ...
+
+
 class _Unlimited(UsageAccounting):
     """Usage accounting that enforces no quota and counts nothing.
 
@@ -79,6 +86,7 @@ class _Unlimited(UsageAccounting):
     """
 
     removals = _NoBudgets()
+    links = _NoLinks()
 
     def __init__(self, settings: StateSettings) -> None:
         self._settings = settings
@@ -101,6 +109,8 @@ class _Unlimited(UsageAccounting):
     def require_further_name(self, volume: int) -> None: ...
 
     def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None: ...
+
+    def require_shifts(self, charges: Sequence[tuple[int, Cost]], shifts: Sequence[Shift], *, orphans: bool = True) -> None: ...
 
     def require_height(self, ino: int, levels: int) -> None: ...
 

@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.space import accounts, links
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The oldest format whose rules this release has, and the format of a state that was never raised.
@@ -53,7 +54,10 @@ def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
     """
     if op.format < of_state(txn):
         raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")
+    was_exact = accounts.is_exact(txn)
     txn.put(keys.FORMAT, codec.encode_counter(op.format))
+    if not was_exact:
+        links.begin_migration(txn)
     return Result()
 
 

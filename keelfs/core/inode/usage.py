@@ -7,13 +7,15 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.codec import Ledger
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import DIRECTORY_TYPE, SYMLINK_TYPE, Inode, Limits
+from keelfs.core.model import DIRECTORY_TYPE, NAMES_MAX, SYMLINK_TYPE, Inode, Limits, Usage
 from keelfs.core.txn import ReadTxn
 
 UNIT: Final = 4096
 #: Up to this many bytes of extended attributes (labels, capabilities, short ACLs) are free, as on ext4. Above this limit, all
 #: their bytes are charged. The target of a symbolic link counts toward the same total.
 ATTRIBUTES_FREE: Final = 512
+#: Names take metadata, so a quota gives only this many further names for free for each inode that it allows.
+NAMES_FREE: Final = 100
 
 
 class Cost(NamedTuple):
@@ -53,6 +55,21 @@ def cost_of(inode: Inode) -> Cost:
     if inode.allocated or inode.attribute_bytes or kind == SYMLINK_TYPE:
         return Cost(bytes_of(inode), 0, 1) if kind == DIRECTORY_TYPE else Cost(bytes_of(inode), 1, 0)
     return _EMPTY_DIRECTORY if kind == DIRECTORY_TYPE else _EMPTY_FILE
+
+
+def free_names(limits: Limits | None) -> int:
+    """How many further names of files do not count as inodes in an account with these limits."""
+    return NAMES_MAX + NAMES_FREE * limits.quota.inodes if limits is not None and limits.quota.inodes else 1 << 64
+
+
+def once(size: int, files: int, repeated: Usage, limits: Limits | None) -> tuple[int, int]:
+    """Return the bytes and files of an account, with each hard-linked file counted once.
+
+    `repeated` is too high for a moment after a large tree has left, so the result is clamped.
+    """
+    if not repeated.inodes:
+        return size, files
+    return max(size - repeated.bytes, 0), max(files - min(repeated.inodes, free_names(limits)), 0)
 
 
 def exceeds_soft(limits: Limits | None, used: int, inodes: int) -> bool:

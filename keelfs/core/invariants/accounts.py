@@ -16,15 +16,21 @@ from typing import NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.codec import AccountRecord
 from keelfs.core.inode import usage
+from keelfs.core.invariants.counts import Counts
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.state import InodeRange, State, Violation
+from keelfs.core.space.accounts import is_exact, is_void, used
 
 
 def check(state: State) -> Iterator[Violation]:
     limited: set[bytes] = set()
-    yield from _trees(state, limited)
-    yield from _owners(state)
+    counts = Counts(state)
+    yield from _trees(state, counts, limited)
+    yield from _owners(state, counts)
+    for key, value in counts.wrong.items():
+        ino = keys.number_at(key, 9 if key[:1] == keys.LINKED_BELOW else 1)
+        yield Violation(27, f"the count {key.hex()} of inode {ino} is {state.get(key)!r}, a recount gives {value!r}", ino=ino)
     yield from _links(state)
     indexed = {key for key, _ in state.pairs(keys.LIMITED)}
     for key in sorted(limited ^ indexed):
@@ -126,11 +132,11 @@ def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
 
 
 def stray_backlogs(state: State) -> Iterator[bytes]:
-    """Yield the keys of backlogs that do not belong to a hard-linked file."""
+    """Yield the keys of backlogs that belong neither to a hard-linked file nor to a directory."""
     table = state.inodes
     for key, _ in state.pairs(keys.BACKLOG):
         row = table.find(keys.number_at(key))
-        if row == NOWHERE or table.nlink[row] < 2 or table.type(row) == DIRECTORY:
+        if row == NOWHERE or table.nlink[row] < 2 or (table.type(row) == DIRECTORY and not is_exact(state.txn)):
             yield key
 
 
@@ -139,7 +145,7 @@ def _links(state: State) -> Iterator[Violation]:
         ino = keys.number_at(key)
         yield Violation(27, f"directory {keys.number_at(key, 9)} is not charged the {size} bytes of inode {ino}", ino=ino)
     for ino in map(keys.number_at, stray_backlogs(state)):
-        yield Violation(27, f"inode {ino} has a backlog, but is not a hard-linked file", ino=ino)
+        yield Violation(27, f"inode {ino} has a backlog, but is neither a hard-linked file nor a directory", ino=ino)
 
 
 def low_heights(state: State) -> Iterator[int]:
@@ -151,7 +157,7 @@ def low_heights(state: State) -> Iterator[int]:
             yield account.parent
 
 
-def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
+def _trees(state: State, counts: Counts, limited: set[bytes]) -> Iterator[Violation]:
     table = state.inodes
     sums = subtree_sums(state)
     account_count = 0
@@ -167,6 +173,8 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
         recount = sums.of(row)
         if (account.parent, account.bytes, account.files, account.dirs) != (account_parent(state, row), *recount):
             yield Violation(27, f"directory {ino} in {table.parent[row]} holds {recount}, its account says {account}", ino=ino)
+        if (account.repeated, account.unnamed) != (extra := (counts.repeated(row), counts.unnamed(key))):
+            yield Violation(27, f"directory {ino} has {extra} twice and without names, its account says {account}", ino=ino)
         if account.height > recount.dirs:
             yield Violation(27, f"directory {ino} has {recount.dirs} directories on {account.height} levels below it", ino=ino)
         yield from _grace(f"directory {ino}", account)
@@ -178,9 +186,9 @@ def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
                 yield Violation(27, f"directory {ino} has no account", ino=ino)
 
 
-def owners(state: State) -> dict[bytes, usage.Cost]:
+def owners(state: State, counts: Counts) -> dict[bytes, usage.Cost]:
     """Recount the usage of each user and group, and return it by account key."""
-    recount: dict[bytes, usage.Cost] = {}
+    recount = dict.fromkeys(counts.owners(), usage.Cost())
     for (volume, uid, gid), cost in state.workspace.map("counting owners", partial(_owned, state), state.parts):
         for key in (keys.owner(volume, keys.USER, uid), keys.owner(volume, keys.GROUP, gid)):
             recount[key] = usage.Cost(*map(operator.add, recount.get(key, usage.Cost()), cost))
@@ -200,14 +208,14 @@ def _owned(state: State, part: InodeRange) -> Iterable[tuple[tuple[int, int, int
     return recount.items()
 
 
-def _owners(state: State) -> Iterator[Violation]:
-    recount = owners(state)
+def _owners(state: State, counts: Counts) -> Iterator[Violation]:
+    recount = owners(state, counts)
     for key, value in state.pairs(keys.OWNER):
         account, cost = codec.decode_account(value), recount.pop(key, usage.Cost())
         name = owner_name(key)
-        if (account.bytes, account.files, account.dirs) != cost:
+        if (account.bytes, account.files, account.dirs) != cost or account.unnamed != counts.unnamed(key):
             yield Violation(28, f"{name} has account {account}, a recount gives {cost}", volume=keys.short_at(key, 1))
-        elif not (account.files or account.dirs) and (account.limits is None or account.inherited):
+        elif is_void(account):
             yield Violation(28, f"{name} holds nothing and has account {account}", volume=keys.short_at(key, 1))
         yield from _grace(name, account)
     for key, cost in recount.items():
@@ -221,5 +229,5 @@ def owner_name(key: bytes) -> str:
 
 
 def _grace(name: str, account: AccountRecord) -> Iterator[Violation]:
-    if usage.exceeds_soft(account.limits, account.bytes, account.files + account.dirs) != bool(account.since_ns):
+    if usage.exceeds_soft(account.limits, *used(account)) != bool(account.since_ns):
         yield Violation(29, f"{name} exceeds its soft limits since {account.since_ns}: {account}")

@@ -21,7 +21,7 @@ from keelfs.core.lifecycle import clock, slice_classes
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.snapshots import catalog, history, schedule
-from keelfs.core.space import budgets
+from keelfs.core.space import budgets, links, unnamed
 from keelfs.core.tree import orphan_mark
 
 #: A volume's name is short; this only bounds the key.
@@ -133,6 +133,9 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.SYMLINK: _exactly(_U64, _plain(SYMLINK_MAX)),
     keys.LINK: _exactly(2 * _U64, _value(codec.decode_names)),
     keys.BACKLOG: _exactly(_U64, _value(codec.decode_backlog)),
+    keys.COUNTED: _exactly(2 * _U64, _value(links.decode_counted)),
+    keys.LINKED_BELOW: _exactly(2 * _U64, _value(links.decode_below)),
+    keys.UNNAMED: _exactly(_U64, _value(unnamed.decode)),
     keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
     keys.DELETE_QUEUE: _exactly(_U64, _value(codec.decode_pending_deletion)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),

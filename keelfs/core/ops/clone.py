@@ -15,6 +15,7 @@ from keelfs.core.entry import Clone, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import DEPTH_MAX, LINK_MAX
 from keelfs.core.naming import MAKE
+from keelfs.core.space.links import Shift
 from keelfs.core.tree import directory
 from keelfs.core.txn import WriteTxn
 
@@ -34,7 +35,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
     top = load(txn, clone.first)
     if top.is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
-    ctx.accounting.require_directories(((parent.ino, ctx.accounting.cost_with_contents(top)),))
+    ctx.accounting.require_shifts([(parent.ino, ctx.accounting.cost_with_contents(top))], [Shift(parent.ino, top, 1)])
     if top.is_dir:
         ctx.accounting.require_height(top.ino, DEPTH_MAX - len(ctx.accounting.above(parent.ino)))
     txn.delete(key)

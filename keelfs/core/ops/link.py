@@ -16,6 +16,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASHED, require_unprotected
 from keelfs.core.model import NAMES_MAX, Inode
 from keelfs.core.naming import MAKE, require_name
+from keelfs.core.space.links import Shift
 from keelfs.core.tree import directory, orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -43,7 +44,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     if inode.nlink:
         ctx.accounting.require_further_name(inode.volume)
     cost = directory.cost_to_gain(txn, ctx, inode, op.parent)
-    ctx.accounting.require_directories(((op.parent, cost),), orphans=bool(inode.nlink))
+    ctx.accounting.require_shifts([(op.parent, cost)], [Shift(op.parent, inode, 1)], orphans=bool(inode.nlink))
     cookie, former_parent = parent.next_cookie, inode.parent
     parent = directory.touched(parent, ctx, next_cookie=cookie + 1)
     inode = directory.gain_name(txn, ctx, inode, op.parent)

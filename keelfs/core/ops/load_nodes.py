@@ -115,7 +115,9 @@ class _Batch:
         # The trash entries to record: inode -> (name, cookie), or (b"", 0) for an entry that was loaded earlier and has
         # changed.
         self._trash_entries: dict[int, tuple[bytes, int]] = {}
-        self._extra_links = 0  # hard links beyond the first name of each file
+        self._extra_links: list[
+            tuple[Inode, int]
+        ] = []  # a file before it got a further name, and that name's directory
         self._depths = {0: -1}  # by inode number; 0 is the parent of the root
 
     def add(self, node: LoadedNode) -> None:
@@ -140,7 +142,7 @@ class _Batch:
                 node = loaded_trash.adapt_node(self._txn, self._ctx, self._load, parent_dir.inode, node, inode.ino)
             parent = self._add_entry(parent_dir, node, inode.ino, inode.mode >> 12)
             self._directory_charges.append((parent, directory.cost_to_gain(self._txn, self._ctx, inode, parent)))
-            self._extra_links += 1
+            self._extra_links.append((inode, parent))
             linked_inode = directory.add_name(self._txn, self._ctx, inode, parent)
             directory.store(self._txn, linked_inode._replace(ctime_ns=inode.ctime_ns))
             self._note_change(inode)
@@ -183,7 +185,9 @@ class _Batch:
         accounting.add_to_directories(self._directory_charges)
         for inode, limits in self._directory_limits:
             accounting.accounts.limit_tree(inode, limits)
-        accounting.add_names(self._volume, self._extra_links)
+        accounting.add_names(self._volume, len(self._extra_links))
+        for inode, parent in self._extra_links:
+            accounting.links.count(inode, inode.parent, parent)
         for ino, (label, cookie) in self._trash_entries.items():
             loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
 

@@ -27,6 +27,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.invariants.records import require
 from keelfs.core.model import ORIGIN_SHIFT, Ino, Volume
 from keelfs.core.naming import require_volume_name
+from keelfs.core.space import links
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
 
@@ -167,6 +168,7 @@ def _activate(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]
     volume = codec.decode_volume(op.volume, txn.get(keys.volume(op.volume)) or b"")
     load_in(txn, op.volume, volume.root)
     txn.put(keys.volume(op.volume), codec.encode_volume(volume._replace(away=False)))
+    links.begin_migration(txn)  # its former group may not have counted them yet
     return replace(move, phase=Phase.ARRIVED, moves=op.moves + 1, why="", owner=op.owner, owner_in=op.owner_in), False
 
 

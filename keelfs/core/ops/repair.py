@@ -19,10 +19,10 @@ from keelfs.core import codec, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Repair, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import usage
 from keelfs.core.invariants.records import require
 from keelfs.core.model import Correction, KeyChange, Usage
 from keelfs.core.snapshots import catalog
+from keelfs.core.space import accounts
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 CHANGES_MAX: Final = 2000  # about 20 ms of the leader's time
@@ -105,9 +105,7 @@ def _corrected(txn: ReadTxn, ctx: Context, correction: Correction) -> bytes:
     account = codec.decode_account(value)
     used, files, dirs = account.bytes + correction.bytes, account.files + correction.files, account.dirs + correction.dirs
     _require_nonnegative(correction.key, used, files, dirs)
-    exceeds = usage.exceeds_soft(account.limits, used, files + dirs)
-    since = (account.since_ns or ctx.entry_ns) if exceeds else 0
-    return codec.encode_account(account._replace(bytes=used, files=files, dirs=dirs, since_ns=since))
+    return codec.encode_account(accounts.with_grace(account._replace(bytes=used, files=files, dirs=dirs), ctx.entry_ns))
 
 
 def _require_nonnegative(key: bytes, *amounts: int) -> None:

@@ -1,7 +1,6 @@
 """set_quota: set the limits of a directory, user or group. Result: inode (of a directory).
 
-Limits may be below the current usage; then nothing can grow until enough is freed. Default limits apply only to users or groups
-whose accounts are created later.
+Limits may be below the current usage; then nothing can grow until enough is freed.
 """
 
 from __future__ import annotations

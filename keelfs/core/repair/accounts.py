@@ -8,30 +8,38 @@ from keelfs.core import codec, keys
 from keelfs.core.codec import AccountRecord
 from keelfs.core.inode import usage
 from keelfs.core.invariants import State, accounts
+from keelfs.core.invariants.counts import Counts
 from keelfs.core.invariants.inode_table import DIRECTORY
 from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
+from keelfs.core.space.accounts import is_void, with_grace
 
 _EMPTY: Final = AccountRecord(0, 0, 0, 0, None, 0, False)
 
 
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    _recount_trees(planned, state, notes)
+    counts = Counts(state)
+    _recount_trees(planned, state, counts, notes)
+    for key, value in counts.wrong.items():
+        if value is None:
+            planned.delete(key)
+        else:
+            planned.put(key, value)
     for key, size in list(accounts.mischarged(state)):
         planned.put(key, codec.encode_names(codec.decode_names(state.get(key) or b"").number, size))
     for key in list(accounts.stray_backlogs(state)):
         planned.delete(key)
-    owner_costs = accounts.owners(state)
+    owner_costs = accounts.owners(state, counts)
     for key, value in state.pairs(keys.OWNER):
-        account = _with_usage(codec.decode_account(value), 0, owner_costs.pop(key, usage.Cost()), planned)
-        if account.files or account.dirs or (account.limits is not None and not account.inherited):
-            planned.put(key, codec.encode_account(account))
-        else:
+        stored = codec.decode_account(value)._replace(unnamed=counts.unnamed(key))
+        if is_void(account := _with_usage(stored, 0, owner_costs.pop(key, usage.Cost()), planned)):
             planned.delete(key)
+        else:
+            planned.put(key, codec.encode_account(account))
     for key, cost in owner_costs.items():
-        planned.put(key, codec.encode_account(_with_usage(_EMPTY, 0, cost, planned)))
+        planned.put(key, codec.encode_account(_with_usage(_EMPTY._replace(unnamed=counts.unnamed(key)), 0, cost, planned)))
 
 
-def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
+def _recount_trees(planned: PlannedChanges, state: State, counts: Counts, notes: RepairNotes) -> None:
     table = state.inodes
     limited = set()
     sums = accounts.subtree_sums(state)
@@ -44,6 +52,7 @@ def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) ->
             continue
         value = state.get(keys.tree(ino))
         account = _EMPTY if value is None else codec.decode_account(value)
+        account = account._replace(repeated=counts.repeated(row), unnamed=counts.unnamed(keys.tree(ino)))
         corrected = _with_usage(account, accounts.account_parent(state, row), sums.of(row), planned)._replace(
             height=heights[row]
         )
@@ -78,9 +87,7 @@ def _heights(state: State, sums: accounts.SubtreeSums) -> dict[int, int]:
 
 def _with_usage(account: AccountRecord, parent: int, cost: usage.Cost, planned: PlannedChanges) -> AccountRecord:
     """The account with its actual usage. If that exceeds a soft limit, the grace period starts now."""
-    exceeds = usage.exceeds_soft(account.limits, cost.bytes, cost.files + cost.dirs)
-    since = (account.since_ns or now_of(planned)) if exceeds else 0
-    return AccountRecord(parent, *cost, account.limits, since, account.inherited, moved_ns=account.moved_ns)
+    return with_grace(account._replace(parent=parent, height=0, **cost._asdict()), now_of(planned))
 
 
 def now_of(planned: PlannedChanges) -> int:

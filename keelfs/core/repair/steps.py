@@ -6,6 +6,7 @@ is no more damaged than before, and the next repair checks it again."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -17,6 +18,7 @@ from keelfs.core.repair.planned_changes import PlannedChange
 
 #: Limit per operation: well below the limits of log entries and messages.
 STEP_BYTES: Final = 2 << 20
+_BESIDES_USAGE: Final = attrgetter("parent", "height", "limits", "inherited", "repeated", "unnamed")
 
 
 def steps(changes: Iterable[PlannedChange]) -> Iterator[Repair]:
@@ -54,8 +56,7 @@ def _correction(change: PlannedChange) -> Correction | None:
             return Correction(key, after.usage.bytes - before.usage.bytes, after.usage.inodes - before.usage.inodes, 0)
         if key[:1] in (keys.TREE, keys.OWNER):
             stored, recounted = codec.decode_account(old), codec.decode_account(new)
-            stored_fields = (stored.parent, stored.height, stored.limits, stored.inherited)
-            if stored_fields != (recounted.parent, recounted.height, recounted.limits, recounted.inherited):
+            if _BESIDES_USAGE(stored) != _BESIDES_USAGE(recounted):
                 return None
             return Correction(key, recounted.bytes - stored.bytes, recounted.files - stored.files, recounted.dirs - stored.dirs)
     except CorruptState:

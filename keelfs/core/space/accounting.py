@@ -8,9 +8,10 @@ What is charged
    entries are charged to no owner or group. The trash does not count toward the root directory, because its account has no
    parent. Removed inodes are limited by budgets instead (budgets.py).
  - Each further name of a file counts as one more inode of the volume.
- - A directory is charged for everything below it, but not for itself. Each name counts as one inode. A file's bytes count once
-   in every directory that holds a name of the file. So a tree's usage is the sum of what its directories hold, and moving a
-   tree of any size moves its usage too.
+ - A directory is charged for everything below it, but not for itself. Each name is charged as one inode, and a file's bytes
+   once in every directory that holds a name of the file. So a tree's account is the sum of what its directories hold, and
+   moving a tree of any size moves its usage too. What this sum has twice does not count against limits (links.py).
+ - A removed file counts against limits for as long as it is open (unnamed.py).
  - When a hard-linked file changes, only a limited number of its directories are checked and charged (ancestors.py). If there
    are more, the file gets a backlog (keys.BACKLOG), and Recharge charges the rest in steps, without checking their limits.
  - A directory's `height` is greater than that of each subdirectory, and at most the number of directories below it.
@@ -28,7 +29,8 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -38,10 +40,11 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import links_of
 from keelfs.core.inode.inode_flags import TRASHED, UNOWNED
-from keelfs.core.inode.usage import Cost, bytes_of, cost_of
+from keelfs.core.inode.usage import Cost, bytes_of, cost_of, free_names
 from keelfs.core.model import Inode, StateSettings
-from keelfs.core.space import budgets
-from keelfs.core.space.accounts import BYTES_MAX, Account, OpenAccounts, add
+from keelfs.core.space import budgets, unnamed
+from keelfs.core.space.accounts import BYTES_MAX, EMPTY, Account, OpenAccounts, add, used
+from keelfs.core.space.links import LinkCounter, Shift, add_backlog
 from keelfs.core.space.removals import Removals
 from keelfs.core.txn import WriteTxn
 
@@ -74,6 +77,7 @@ class UsageAccounting:
         self._now_ns = now_ns
         self.accounts = OpenAccounts(txn, now_ns)
         self.removals = Removals(txn, self.accounts)
+        self.links = LinkCounter(txn, self.accounts)
         self.is_journaled = False
         self.trash_places: dict[tuple[int, int], int] = {}
 
@@ -113,7 +117,9 @@ class UsageAccounting:
         """Check the quotas for the extra cost of an inode that changes from `old` to `new`, possibly with another owner."""
         growth = bytes_of(new) - bytes_of(old)
         cost = Cost(growth, 0, 0)
-        if growth > 0:
+        if growth > 0 and unnamed.is_removed(old) and self.accounts.is_exact:
+            self._require_unnamed(old, growth)
+        elif growth > 0:
             self.removals.require_growth(old, growth, self.is_journaled)
         if old.flags & UNOWNED:
             pass
@@ -128,7 +134,17 @@ class UsageAccounting:
             if old.parent:
                 self.require_directories(((old.parent, cost),))
             elif old.nlink > 1 and not old.is_dir:
-                self.require_directories(_outstanding_charges(self._within_reach(old.ino, 0)[0], bytes_of(new)))
+                self._require_once(_outstanding_charges(self._within_reach(old.ino, 0)[0], bytes_of(new)), lambda _: cost)
+
+    def _require_unnamed(self, inode: Inode, growth: int) -> None:
+        accounts, uncounted = unnamed.writers_accounts(self._txn, inode)
+        for key in accounts:
+            if (account := self.accounts.by_key(key)) is None or account.limits is None:
+                continue
+            if key[:1] == keys.TREE:
+                self._require_directory(keys.number_at(key), account, Cost(uncounted + growth), orphans=True)
+            else:
+                self._require(account, Cost(uncounted + growth), key[5:6], keys.short_at(key, 6))
 
     def require_further_name(self, volume: int) -> None:
         """Check the volume's capacity for another name of a file."""
@@ -136,6 +152,8 @@ class UsageAccounting:
 
     def require_release(self, inode: Inode) -> None:
         """Check that the quotas of the owner and the group have room for an inode that leaves the trash."""
+        if self.removals.unnamed.find(inode.ino) is not None:
+            return  # it is open, so they count it already
         _, user, group = self.accounts.of(inode)
         self._require(user, cost_of(inode), keys.USER, inode.uid)
         self._require(group, cost_of(inode), keys.GROUP, inode.gid)
@@ -147,6 +165,34 @@ class UsageAccounting:
                 self._require(self.accounts.owner(new.volume, prefix, after), cost_of(new), prefix, after)
             elif delta.bytes > 0:
                 self._require(self.accounts.owner(new.volume, prefix, after), delta, prefix, after)
+
+    def require_shifts(self, charges: Sequence[tuple[int, Cost]], shifts: Sequence[Shift], *, orphans: bool = True) -> None:
+        """Like `require_directories`, for names of existing inodes. `charges` is what the shifts add to the accounts."""
+        self._require_once(charges, partial(self._growth, shifts), orphans=orphans or self.accounts.is_exact)
+
+    def _growth(self, shifts: Sequence[Shift], directory: int) -> Cost:
+        growth = self.links.growth(directory, shifts)
+        for target, inode, sign in shifts:
+            record = self.removals.unnamed.find(inode.ino) if sign > 0 and unnamed.is_removed(inode) else None
+            if record is not None and keys.tree(directory) in record.accounts and directory in self.accounts.path(target):
+                growth = growth.plus(cost_of(inode), -1)
+        return growth
+
+    def _require_once(
+        self, charges: Sequence[tuple[int, Cost]], growth: Callable[[int], Cost], *, orphans: bool = True
+    ) -> None:
+        """Check charges that may count a file again. `growth` returns what they really add to a directory."""
+        if not self.accounts.is_exact:
+            self.require_directories(charges, orphans=orphans)
+            return
+        for number, cost in self.accounts.sums(charges).items():
+            account = self.accounts.trees[number]
+            if not account.parent:
+                _require_no_overflow(account, cost)
+            if account.limits is not None:
+                size, files, dirs = growth(number)
+                unpaid_names = cost.files - max(free_names(account.limits) - account.repeated.inodes, 0)
+                self._require_directory(number, account, Cost(size, max(files, unpaid_names), dirs), orphans)
 
     def require_directories(self, charges: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
         """Check (directory, cost) pairs against the quotas of these directories and their ancestors.
@@ -210,16 +256,16 @@ class UsageAccounting:
         if limits is None:
             return
         new_bytes, new_inodes = delta.bytes, delta.files + delta.dirs
-        size, inodes = account.bytes + new_bytes, account.files + account.dirs + new_inodes
+        size, inodes = used(account)
         grace_expired = account.since_ns and self._now_ns - account.since_ns > limits.grace_s * _NS
         kind = _ACCOUNT_KINDS[prefix]
-        for used, added, hard, soft, unit in (
-            (size, new_bytes, limits.bytes, limits.soft_bytes, "bytes"),
-            (inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
+        for total, added, hard, soft, unit in (
+            (size + new_bytes, new_bytes, limits.bytes, limits.soft_bytes, "bytes"),
+            (inodes + new_inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
         ):
-            if added > 0 and hard and used > hard:
-                raise FsError(errno.EDQUOT, f"{kind} {number} may hold {hard} {unit}, it would hold {used}{note}")
-            if added > 0 and soft and grace_expired and used > soft:
+            if added > 0 and hard and total > hard:
+                raise FsError(errno.EDQUOT, f"{kind} {number} may hold {hard} {unit}, it would hold {total}{note}")
+            if added > 0 and soft and grace_expired and total > soft:
                 raise FsError(
                     errno.EDQUOT, f"{kind} {number} has been above its soft limit of {soft} {unit} for too long{note}"
                 )
@@ -257,7 +303,7 @@ class UsageAccounting:
         """Credit a deleted inode."""
         self.charge(inode, cost_of(inode), -1)
         if inode.flags & TRASHED or not inode.parent:
-            budgets.drop(self._txn, inode.ino)
+            self.removals.forget(inode.ino)
 
     def add_names(self, volume: int, count: int) -> None:
         """Charge a volume for additional hard links; a negative count credits it."""
@@ -277,7 +323,7 @@ class UsageAccounting:
         for inode in files:
             owners.setdefault((inode.uid, inode.gid, inode.flags & UNOWNED), []).append(inode)
             if inode.flags & TRASHED:
-                budgets.drop(self._txn, inode.ino)
+                self.removals.forget(inode.ino)
         total = Cost()
         for owner_files in owners.values():
             cost = Cost(sum([bytes_of(inode) for inode in owner_files]), len(owner_files), 0)
@@ -290,6 +336,8 @@ class UsageAccounting:
         if old.uid != new.uid or old.gid != new.gid:
             self.charge(old, cost_of(old), -1)
             self.charge(new, cost_of(new), 1)
+            if new.flags & TRASHED:
+                self.removals.unnamed.update(new)
         growth = bytes_of(new) - bytes_of(old)
         if not growth:
             return
@@ -310,13 +358,8 @@ class UsageAccounting:
         """Charge the first batch of a hard-linked file's directories, and leave the rest to `recharge`."""
         links, last = self._within_reach(inode.ino, 0)
         self._charge_links(inode, links)
-        key = keys.backlog(inode.ino)
-        if (value := self._txn.get(key)) is not None:
-            # The backlog is already being processed. Keep its cursor, and request another round over all directories
-            # afterwards. If each change reset the cursor, frequent changes would keep the round from ever finishing.
-            self._txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
-        elif last:
-            self._txn.put(key, codec.encode_backlog(last, again=False))
+        if last or self._txn.get(keys.backlog(inode.ino)) is not None:
+            add_backlog(self._txn, inode.ino, last)
 
     def recharge(self, inode: Inode, after: int) -> int:
         """Charge the next batch of a hard-linked file's directories, starting after the directory `after`.
@@ -326,8 +369,9 @@ class UsageAccounting:
         links, last = self._within_reach(inode.ino, after)
         for number, cost in self.accounts.sums(_outstanding_charges(links, bytes_of(inode))).items():
             _require_no_overflow(self.accounts.trees[number], cost)
+        counted = self.links.recount(inode, links)
         self._charge_links(inode, links)
-        return last
+        return counted or last
 
     def _within_reach(self, ino: int, after: int) -> tuple[dict[int, ChargedNames], int]:
         """Return the next batch of a hard-linked file's directories, and the `after` of the following batch (0 if none).
@@ -348,6 +392,7 @@ class UsageAccounting:
         size = bytes_of(inode)
         charges = _outstanding_charges(links, size)
         self.add_to_directories(charges)
+        self.links.resize(inode, links)
         for parent, _ in charges:
             self._txn.put(keys.link(inode.ino, parent), codec.encode_names(links[parent].number, size))
 
@@ -388,7 +433,7 @@ class UsageAccounting:
     def open_trees(self, directories: Sequence[tuple[int, int]]) -> None:
         """Create the accounts of new directories, given as (inode, parent) pairs with parents before children."""
         for ino, parent in directories:
-            self.accounts.trees[ino] = Account((parent, 0, 0, 0, 0, 0, None, 0, False), changed=True)
+            self.accounts.trees[ino] = Account((parent, *EMPTY[1:]), changed=True)
         for ino, _ in reversed(directories):
             self.accounts.raise_heights(self.accounts.trees[ino])
 
@@ -402,11 +447,14 @@ class UsageAccounting:
         account.parent, account.moved_ns = parent, wall_ns
         account.changed = True
         self.accounts.raise_heights(account)
+        self.links.note_move(ino)
 
     def close_tree(self, inode: Inode) -> None:
         """Delete the account and limits of a removed directory."""
         if self.accounts.tree(inode.ino).limits is not None:
             self._txn.delete(keys.limited(inode.volume, inode.ino))
+        if self.accounts.is_exact and self._txn.get(keys.backlog(inode.ino)) is not None:
+            self._txn.delete(keys.backlog(inode.ino))  # what has moved out of it has been counted, or has its own backlog
         del self.accounts.trees[inode.ino]
         self.accounts.paths.pop(inode.ino, None)  # the directory is empty, so no other cached path passes through it
         self.trash_places.clear()
@@ -422,5 +470,5 @@ class UsageAccounting:
 
     def close(self) -> None:
         """Write all changed accounts at the end of the entry."""
-        self.removals.reweigh_trees()
+        self.removals.reweigh_trees(has_recounted=bool(self.links.work))
         self.accounts.write()

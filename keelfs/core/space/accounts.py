@@ -2,23 +2,25 @@
 
 Each account is read once, changed in memory, and written at the end of the entry.
 
-A user or group without limits of its own inherits the volume's default limits when it gets its first inode, as in xfs_quota(8).
-Those limits stay until the user or group owns no inodes any more.
+A user or group without limits of its own has the volume's current default limits, as in xfs_quota(8). Before format EXACT, it
+kept those that it had got with its first inode.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import AccountRecord
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
-from keelfs.core.inode.usage import Cost, exceeds_soft
+from keelfs.core.inode.usage import Cost, exceeds_soft, once
 from keelfs.core.model import Inode, Limits, StateSettings, Usage
 from keelfs.core.space import budgets
-from keelfs.core.txn import WriteTxn
+from keelfs.core.space.budgets import NOTHING
+from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The pseudo uid and gid under which a volume stores the default limits. This is (uid_t) -1, which no real user or group can
 #: have.
@@ -26,28 +28,73 @@ DEFAULT_ID: Final = 2**32 - 1
 #: The maximum usage of any account, even without a quota. Huge files can be preallocated almost for free, so without this limit
 #: their sum could overflow 64 bits.
 BYTES_MAX: Final = (1 << 63) - 1
+#: From this format of the state on, a hard-linked file counts once (links.py), a removed file counts while it is open
+#: (unnamed.py), and everybody follows the default limits.
+EXACT: Final = 11
 
+EMPTY: Final = (0, 0, 0, 0, 0, 0, None, 0, False, NOTHING, NOTHING)
 _PATHS_MAX: Final = 64  # paths cached per log entry; the size of each grows with its depth
+
+
+def is_exact(txn: ReadTxn) -> bool:
+    """Whether the state has the format EXACT, or a later one."""
+    value = txn.get(keys.FORMAT)
+    return value is not None and codec.decode_counter(value) >= EXACT
+
+
+def grace_under(default: Limits | None, earlier: Limits | None, since_ns: int) -> int:
+    """Return an owner's `since_ns` under the default limits, given the value that was stored under `earlier` ones.
+
+    The account is not written when the default changes, so under other soft limits its grace begins with its next change.
+    """
+    is_same = default and earlier and (default.soft_bytes, default.soft_inodes) == (earlier.soft_bytes, earlier.soft_inodes)
+    return since_ns if is_same else 0
 
 
 class Account:
     """An account of a directory, user or group while an entry is applied."""
 
-    __slots__ = ("bytes", "changed", "dirs", "files", "height", "inherited", "limits", "moved_ns", "parent", "since_ns")
+    __slots__ = (*codec.AccountRecord._fields, "changed")
 
-    def __init__(self, fields: codec.AccountFields, changed: bool = False) -> None:
+    def __init__(self, fields: codec.AccountFields = EMPTY, changed: bool = False) -> None:
         self.parent, self.bytes, self.files, self.dirs, self.height, self.moved_ns = fields[:6]
-        self.limits, self.since_ns, self.inherited = fields[6:]
+        self.limits, self.since_ns, self.inherited, self.repeated, self.unnamed = fields[6:]
         self.changed = changed
+
+    @property
+    def contents(self) -> Cost:
+        """What a directory holds, with each file counted once."""
+        return Cost(*once(self.bytes, self.files, self.repeated, self.limits), self.dirs)
+
+    def follow(self, default: Limits | None) -> None:
+        """Give an owner the default limits, unless it has its own."""
+        if self.limits is None or self.inherited:
+            self.since_ns = grace_under(default, self.limits, self.since_ns)
+            self.limits, self.inherited = default, default is not None
 
     def to_stored(self, now_ns: int) -> AccountRecord:
         """Return the account in its stored form, with the time since which a soft limit has been exceeded."""
         limits, since = self.limits, 0
-        if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
+        if limits is not None and exceeds_soft(limits, *used(self)):
             since = self.since_ns or now_ns
-        return AccountRecord(
-            self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height, self.moved_ns
-        )
+        usage = (self.parent, self.bytes, self.files, self.dirs)
+        return AccountRecord(*usage, limits, since, self.inherited, self.height, self.moved_ns, self.repeated, self.unnamed)
+
+
+def used(account: Account | AccountRecord) -> tuple[int, int]:
+    """The bytes and inodes of an account that count against its limits."""
+    size, files = once(account.bytes, account.files, account.repeated, account.limits)
+    return size + account.unnamed.bytes, files + account.dirs + account.unnamed.inodes
+
+
+def with_grace(account: AccountRecord, now_ns: int) -> AccountRecord:
+    """Return the account with the time since which a soft limit has been exceeded, which may be now."""
+    return account._replace(since_ns=(account.since_ns or now_ns) if exceeds_soft(account.limits, *used(account)) else 0)
+
+
+def is_void(account: Account | AccountRecord) -> bool:
+    """Whether an owner's account holds nothing and has no limits of its own, so that it is not stored."""
+    return not (account.files or account.dirs or account.unnamed.inodes) and (account.limits is None or account.inherited)
 
 
 def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
@@ -65,6 +112,12 @@ def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
             raise CorruptState(
                 f"an account would hold {account.bytes} bytes, {account.files} files, {account.dirs} directories"
             )
+
+
+def reclaimable(trash: Account | AccountRecord) -> Usage:
+    """The part of a volume's ledger that its trash could give back. The ledger counts a file's bytes once, and each name."""
+    size, _ = once(trash.bytes, trash.files, trash.repeated, None)
+    return Usage(max(size - trash.unnamed.bytes, 0), max(trash.files + trash.dirs - trash.unnamed.inodes, 0))
 
 
 class VolumeAccount:
@@ -92,6 +145,10 @@ class OpenAccounts:
 
     # reading
 
+    @cached_property
+    def is_exact(self) -> bool:
+        return is_exact(self._txn)
+
     def volume(self, number: int) -> VolumeAccount:
         account = self._volumes.get(number)
         if account is None:
@@ -115,12 +172,9 @@ class OpenAccounts:
         account = self._owners.get(key)
         if account is None:
             value = self._txn.get(key)
-            if value is not None:
-                account = Account(codec.account_fields(value))
-            else:
-                limits = self.owner(volume, prefix, DEFAULT_ID).limits if number != DEFAULT_ID else None
-                account = Account((0, 0, 0, 0, 0, 0, limits, 0, limits is not None))
-            self._owners[key] = account
+            account = self._owners[key] = Account() if value is None else Account(codec.account_fields(value))
+            if number != DEFAULT_ID and (value is None or self.is_exact):
+                account.follow(self.owner(volume, prefix, DEFAULT_ID).limits)
         return account
 
     def of(self, inode: Inode) -> tuple[VolumeAccount, Account, Account]:
@@ -178,13 +232,11 @@ class OpenAccounts:
     def in_use(self, number: int) -> Usage:
         """Return the usage that counts against a volume's capacity."""
         ledger = self.volume(number)
-        used = Usage(ledger.bytes, ledger.inodes)
+        total = Usage(ledger.bytes, ledger.inodes)
         trash = self.trash(number)
         if not trash:
-            return used
-        trash_account = self.tree(trash)
-        trash_usage = Usage(trash_account.bytes, trash_account.files + trash_account.dirs)
-        return budgets.in_use(self._txn, number, used, ledger.settings.capacity, trash_usage)
+            return total
+        return budgets.in_use(self._txn, number, total, ledger.settings.capacity, reclaimable(self.tree(trash)))
 
     # volumes, limits and heights
 
@@ -227,6 +279,10 @@ class OpenAccounts:
         if inherited:
             limits = self.owner(volume, prefix, DEFAULT_ID).limits
         account.limits, account.inherited, account.changed = limits, inherited, True
+        if number == DEFAULT_ID and self.is_exact:
+            for key, other in self._owners.items():
+                if key.startswith(keys.owners(volume) + prefix) and other is not account:
+                    other.follow(limits)
 
     def raise_heights(self, account: Account) -> None:
         """Raise the heights of a directory's ancestors, so that each exceeds the height of its subdirectory."""
@@ -246,8 +302,8 @@ class OpenAccounts:
             if volume.changed:
                 self._write_volume(number, volume)
         for key, account in self._owners.items():
-            if account.changed and not (account.files or account.dirs) and (account.limits is None or account.inherited):
-                self._txn.delete(key)  # it holds nothing, and has no limits of its own
+            if account.changed and is_void(account):
+                self._txn.delete(key)
             elif account.changed:
                 self._write(key, account)
         for ino, account in self.trees.items():
@@ -260,7 +316,7 @@ class OpenAccounts:
             cache.clear()
 
     def _write(self, key: bytes, account: Account) -> None:
-        if account.limits is None:
+        if account.limits is None and not (account.repeated.inodes or account.unnamed.inodes):
             value = codec.encode_usage(
                 account.parent, account.bytes, account.files, account.dirs, account.height, account.moved_ns
             )

@@ -9,6 +9,8 @@ is fixed, a tenant cannot escape the limit by moving or removing a directory, or
     LEAVING  is being deleted in steps           the volume. Open files in a tree inherit the accounts when they become orphans
     ORPHAN   has no name, and may be open        its accounts, which are directories. Without any, it has no record
 
+A file that is known to be open counts against its quotas again (unnamed.py). If it is an orphan, it then has no record here.
+
 Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
  - A removal bypasses the trash if it is larger than a budget, or if eviction lags so far behind that the budget would be
@@ -120,14 +122,19 @@ def decode_removal(value: bytes) -> Removal:
     if len(value) < _REMOVAL.size or value[0] != codec.VERSION or value[1] >= len(_STAGES):
         raise CorruptState("not a removal")
     _, stage, volume, turn, cookie, size, inodes = _REMOVAL.unpack_from(value)
-    accounts, rest = [], value[_REMOVAL.size :]
-    while rest:
-        length = _ACCOUNT_KEY_BYTES.get(rest[:1], 0)
-        if not 0 < length <= len(rest):
+    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), decode_accounts(value, _REMOVAL.size))
+
+
+def decode_accounts(value: bytes, start: int) -> tuple[bytes, ...]:
+    """Split the end of a value into the keys of accounts."""
+    accounts = []
+    while start < len(value):
+        length = _ACCOUNT_KEY_BYTES.get(value[start : start + 1], 0)
+        if not 0 < length <= len(value) - start:
             raise CorruptState("not the accounts of a removal")
-        accounts.append(rest[:length])
-        rest = rest[length:]
-    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), tuple(accounts))
+        accounts.append(value[start : start + length])
+        start += length
+    return tuple(accounts)
 
 
 def encode_budget(budget: Budget) -> bytes:
@@ -163,17 +170,6 @@ def volume_of(value: bytes) -> int:
     return int.from_bytes(value[1:5])
 
 
-def limits_of(txn: ReadTxn, account: bytes) -> Limits | None:
-    """Return the limits of a directory, user or group. A user who owns nothing has the default limits.
-
-    The result is up to date only between log entries.
-    """
-    value = txn.get(account)
-    if value is None and account[:1] == keys.OWNER:
-        value = txn.get(account[:-4] + b"\xff" * 4)  # accounts.DEFAULT_ID
-    return None if value is None else codec.decode_account(value).limits
-
-
 def oldest(txn: ReadTxn, account: bytes, after: int = 0) -> Iterator[tuple[int, int]]:
     """Yield (turn, inode number) for an account's trash entries after the turn `after`, oldest first."""
     for key, value in txn.scan(keys.queue(account), keys.queued(account, after)):
@@ -191,14 +187,21 @@ def has_room(budget: Budget, limits: Limits, weight: Usage) -> bool:
     return excess(weight, limits.budget) == NOTHING == excess(plus(budget.kept, weight), ceiling)
 
 
-def overhang(budget: Budget, limits: Limits, more_bytes: int = 0) -> Usage:
-    """Return the part of a directory's orphans that counts against its quota, after they grow by `more_bytes`."""
-    orphans = plus(budget.other, Usage(more_bytes, 0))
-    amounts = []
-    for in_orphans, in_trash, budget_limit, quota in zip(orphans, budget.kept, limits.budget, limits.quota, strict=True):
-        allowance = max(budget_limit - in_trash, (quota + 3) // 4)
-        amounts.append(max(in_orphans - allowance, 0) if quota else 0)
-    return Usage(*amounts)
+def overhang(budget: Budget, limits: Limits) -> Usage:
+    """Return the part of a directory's orphans that counts against its quota."""
+    rows = zip(budget.other, _allowance(budget, limits), limits.quota, strict=True)
+    return Usage(*[max(in_orphans - allowance, 0) if quota else 0 for in_orphans, allowance, quota in rows])
+
+
+def _allowance(budget: Budget, limits: Limits) -> Usage:
+    rows = zip(budget.kept, limits.budget, limits.quota, strict=True)
+    return Usage(*[max(budget_limit - in_trash, (quota + 3) // 4) for in_trash, budget_limit, quota in rows])
+
+
+def room(budget: Budget, limits: Limits, used_bytes: int, *, has_name: bool) -> int:
+    """Return by how many bytes a file may grow that an account with a limit on bytes pays for only in its budget."""
+    unevicted = excess(budget.kept, limits.budget).bytes if has_name else 0
+    return max(_allowance(budget, limits).bytes - budget.other.bytes - unevicted + max(limits.quota.bytes - used_bytes, 0), 0)
 
 
 def kept_text(budget: Budget) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import operator
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
@@ -16,11 +16,11 @@ from keelfs.core.codec import AccountRecord
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
-from keelfs.core.inode.inode_flags import UNOWNED
-from keelfs.core.inode.usage import ledger
-from keelfs.core.model import Inode, Usage
-from keelfs.core.space import budgets
-from keelfs.core.space.accounts import DEFAULT_ID
+from keelfs.core.inode.inode_flags import TRASHED, UNOWNED
+from keelfs.core.inode.usage import ledger, once
+from keelfs.core.model import Inode, Limits
+from keelfs.core.space import budgets, removals, unnamed
+from keelfs.core.space.accounts import DEFAULT_ID, grace_under, is_exact, reclaimable
 from keelfs.core.txn import ReadTxn
 
 #: Views and events report an account as nearly full once it uses this fraction of a hard limit.
@@ -48,22 +48,56 @@ class Headroom(NamedTuple):
 
 
 def of_directory(txn: ReadTxn, ino: int) -> AccountRecord:
-    """The usage and limits of an existing directory."""
+    """The contents and limits of an existing directory."""
     value = txn.get(keys.tree(ino))
     if value is None:
         raise CorruptState(f"directory {ino} has no account")
-    return codec.decode_account(value)
+    return decode_contents(value)
+
+
+def decode_contents(value: bytes) -> AccountRecord:
+    """Decode a directory's account, so that `bytes` and `files` have each hard-linked file once."""
+    account = codec.decode_account(value)
+    if not account.repeated.inodes:
+        return account
+    size, files = once(account.bytes, account.files, account.repeated, account.limits)
+    return account._replace(bytes=size, files=files, repeated=budgets.NOTHING)
+
+
+def with_unnamed(account: AccountRecord) -> AccountRecord:
+    """Return an account whose `bytes` and `files` include its removed files that are open."""
+    size, files = account.unnamed
+    return (
+        account._replace(bytes=account.bytes + size, files=account.files + files, unnamed=budgets.NOTHING) if files else account
+    )
 
 
 def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> AccountRecord:
-    """The usage and limits of a user (keys.USER) or group (keys.GROUP). A new one has the default limits."""
-    value = txn.get(keys.owner(volume, kind, number))
-    if value is not None:
-        return codec.decode_account(value)
-    default = txn.get(keys.owner(volume, kind, DEFAULT_ID))
-    if default is None:
-        return NOTHING
-    return NOTHING._replace(limits=codec.decode_account(default).limits, inherited=True)
+    """The usage and limits of a user (keys.USER) or group (keys.GROUP)."""
+    return _decode_owner(txn, volume, kind, txn.get(keys.owner(volume, kind, number)))
+
+
+def _decode_owner(txn: ReadTxn, volume: int, kind: bytes, value: bytes | None) -> AccountRecord:
+    account = NOTHING if value is None else with_unnamed(codec.decode_account(value))
+    if (account.limits is not None and not account.inherited) or not (value is None or is_exact(txn)):
+        return account
+    stored_default = txn.get(keys.owner(volume, kind, DEFAULT_ID))
+    default = None if stored_default is None else codec.decode_account(stored_default).limits
+    since_ns = grace_under(default, account.limits, account.since_ns)
+    return account._replace(limits=default, since_ns=since_ns, inherited=default is not None)
+
+
+def by_key(txn: ReadTxn, key: bytes) -> AccountRecord | None:
+    """The account of a directory, user or group, or None if the directory is gone."""
+    if key[:1] == keys.OWNER:
+        return of_owner(txn, keys.short_at(key, 1), key[5:6], keys.short_at(key, 6))
+    value = txn.get(key)
+    return None if value is None else decode_contents(value)
+
+
+def limits_of(txn: ReadTxn, key: bytes) -> Limits | None:
+    account = by_key(txn, key)
+    return None if account is None else account.limits
 
 
 def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[tuple[int, AccountRecord]]:
@@ -73,7 +107,7 @@ def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[
     """
     prefix = keys.owners(volume) + kind
     for key, value in txn.scan(prefix, keys.owner(volume, kind, after) if after >= 0 else b""):
-        yield keys.short_at(key, len(prefix)), codec.decode_account(value)
+        yield keys.short_at(key, len(prefix)), _decode_owner(txn, volume, kind, value)
 
 
 def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, AccountRecord]]:
@@ -139,15 +173,15 @@ def without_trash(txn: ReadTxn, volume: int, full_ledger: codec.Ledger) -> codec
     value = None if trash_record is None else txn.get(keys.tree(codec.decode_trash(trash_record).ino))
     if value is None:
         return full_ledger
-    trash = codec.decode_account(value)
     used = budgets.in_use(
-        txn, volume, full_ledger.usage, full_ledger.settings.capacity, Usage(trash.bytes, trash.files + trash.dirs)
+        txn, volume, full_ledger.usage, full_ledger.settings.capacity, reclaimable(codec.decode_account(value))
     )
     return codec.Ledger(used, full_ledger.settings)
 
 
 def with_orphans(txn: ReadTxn, ino: int, account: AccountRecord) -> AccountRecord:
-    """Return a directory's account plus the orphans that count against its quota (budgets.py)."""
+    """Return a directory's account plus the removed files that count against its quota (unnamed.py, budgets.py)."""
+    account = with_unnamed(account)
     if account.limits is None or (value := txn.get(keys.budget(keys.tree(ino)))) is None:
         return account
     size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
@@ -202,23 +236,46 @@ class ByteLimit(NamedTuple):
 
 
 def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimit]:
-    """Return the limits that currently apply to a file's bytes, by account key.
+    """Return the limits that UsageAccounting.require_change would now apply to a file's bytes, by account key.
 
-    A directory is charged once for each directory at or below it that has a link to the file.
+    Before the format EXACT, a directory is charged once for each directory at or below it that has a link to the file.
     """
-    headrooms: dict[bytes, int | None] = {keys.ledger(inode.volume): headroom_of_volume(txn, inode.volume).bytes}
+    exact = is_exact(txn)
+    limits: dict[bytes, ByteLimit] = {}
+
+    def add(key: bytes, left: int | None, times: int = 1, uncounted: int = 0) -> None:
+        if left is not None:
+            limits[key] = min(limit := ByteLimit(max(left - uncounted, 0), times), limits.get(key, limit))
+
+    def add_account(key: bytes, account: AccountRecord | None, times: int = 1, uncounted: int = 0) -> None:
+        if account is not None and account.limits is not None:
+            account = with_orphans(txn, keys.number_at(key), account) if key[:1] == keys.TREE else account
+            add(key, headroom(account, now_ns).bytes, times, uncounted)
+
+    add(keys.ledger(inode.volume), headroom_of_volume(txn, inode.volume).bytes)
     if not inode.flags & UNOWNED:
-        for kind, number in ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
-            account = of_owner(txn, inode.volume, kind, number)
-            headrooms[keys.owner(inode.volume, kind, number)] = headroom(account, now_ns).bytes
-    limits = {key: ByteLimit(bytes_left, 1) for key, bytes_left in headrooms.items() if bytes_left is not None}
+        for key in unnamed.owners_of(inode):
+            add_account(key, by_key(txn, key))
     account_of = functools.cache(functools.partial(of_directory, txn))
     parents = dict.fromkeys(parents_of(txn, inode), 1)
     for number, times in ancestors.sums(parents, operator.add, lambda number: account_of(number).parent).items():
-        account = account_of(number)
-        if (
-            account.limits is not None
-            and (bytes_left := headroom(with_orphans(txn, number, account), now_ns).bytes) is not None
-        ):
-            limits[keys.tree(number)] = ByteLimit(bytes_left, times)
+        add_account(keys.tree(number), account_of(number), 1 if exact else times)
+    if exact and unnamed.is_removed(inode):
+        accounts, uncounted = unnamed.writers_accounts(txn, inode)
+        for key in accounts:
+            add_account(key, by_key(txn, key), uncounted=uncounted)
+    else:
+        for key in _budgets_of(txn, inode, lambda number: account_of(number).parent):
+            if (account := by_key(txn, key)) is not None and account.limits is not None and account.limits.quota.bytes:
+                budget = budgets.of_account(txn, key)
+                add(key, budgets.room(budget, account.limits, with_unnamed(account).bytes, has_name=bool(inode.nlink)))
     return limits
+
+
+def _budgets_of(txn: ReadTxn, inode: Inode, parent_of: Callable[[int], int]) -> set[bytes]:
+    """Return the accounts whose budgets pay for a file that was removed, alone or with its tree."""
+    if inode.flags & TRASHED or not inode.nlink:
+        return set(removal.accounts if (removal := budgets.find(txn, inode.ino)) else ())
+    trash = txn.get(keys.trash(inode.volume))
+    entries = [] if trash is None else removals.entries_above(txn, inode, codec.decode_trash(trash).ino, parent_of)
+    return {key for entry in entries for key in entry.accounts}

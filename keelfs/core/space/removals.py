@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -11,12 +11,13 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
-from keelfs.core.inode.usage import Cost, cost_of
+from keelfs.core.inode.usage import cost_of
 from keelfs.core.model import AT, Inode, Usage, inode_from
 from keelfs.core.space import budgets
-from keelfs.core.space.accounts import Account, OpenAccounts, add
+from keelfs.core.space.accounts import Account, OpenAccounts, add, used
 from keelfs.core.space.budgets import Removal, Stage
-from keelfs.core.txn import WriteTxn
+from keelfs.core.space.unnamed import UnnamedFiles
+from keelfs.core.txn import ReadTxn, WriteTxn
 
 _ENTRY_LEVELS: Final = 4  # The depth of an entry in the trash, whose path is .trash/HOUR/UID/ENTRY.
 
@@ -25,12 +26,22 @@ def _directories(removal: Removal) -> tuple[bytes, ...]:
     return tuple([key for key in removal.accounts if key[:1] == keys.TREE])
 
 
+def entries_above(txn: ReadTxn, inode: Inode, trash: int, parent_of: Callable[[int], int]) -> list[Removal]:
+    """Return the records of the trash entries that contain a name of a file."""
+    # Such an entry is among the top levels of the first chain of ancestors that reaches it, so only those levels are checked.
+    chains = [chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(txn, inode), parent_of)]
+    has_trash = trash in [chain[-1] for chain in chains if chain]
+    records = [budgets.find(txn, ino) for chain in chains for ino in chain] if has_trash else []
+    return [record for record in records if record is not None and record.stage is Stage.KEPT]
+
+
 class Removals:
     """The accounting of removed inodes during one log entry."""
 
     def __init__(self, txn: WriteTxn, accounts: OpenAccounts) -> None:
         self._txn = txn
         self._accounts = accounts
+        self.unnamed: Final = UnnamedFiles(txn, accounts)
 
     def limited_above(self, volume: int, directory: int) -> tuple[bytes, ...]:
         """Return the account keys of the directories whose budgets pay for removals from `directory`."""
@@ -77,7 +88,7 @@ class Removals:
         if account is None or account.limits is None:
             return False
         overhang = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
-        total = budgets.plus(Usage(account.bytes, account.files + account.dirs), overhang)
+        total = budgets.plus(Usage(*used(account)), overhang)
         return any(map(min, overhang, budgets.excess(total, account.limits.quota)))
 
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
@@ -87,8 +98,13 @@ class Removals:
 
     def release(self, inode: Inode) -> Inode:
         """Stop accounting for an inode as an entry of the trash, or as an orphan. Returns the changed inode."""
-        budgets.drop(self._txn, inode.ino)
+        self.forget(inode.ino)
         return self._set_trashed(inode, False) if inode.flags & TRASHED else inode
+
+    def forget(self, ino: int) -> None:
+        """Delete the records of a removed inode."""
+        budgets.drop(self._txn, ino)
+        self.unnamed.drop(ino)
 
     def _set_trashed(self, inode: Inode, is_trashed: bool) -> Inode:
         """Set or clear the flag TRASHED, and credit or charge the accounts of the inode's owners accordingly."""
@@ -105,6 +121,8 @@ class Removals:
         if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
             accounts = _directories(removal)
             inode = self._set_trashed(inode, False)
+            if self.unnamed.update(inode):
+                return inode
         else:
             accounts = self.limited_above(inode.volume, parent)
         if accounts or stage is Stage.LEAVING:
@@ -115,13 +133,15 @@ class Removals:
         """Update the size in the inode's removal record, if it has one."""
         if (removal := budgets.find(self._txn, inode.ino)) is not None:
             budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
+        self.unnamed.update(inode)
 
-    def reweigh_trees(self) -> None:
-        """Call `reweigh` for each removed tree whose contents have changed."""
-        for top, account in self._accounts.trees.items():
-            if account.changed and not account.parent and (self._txn.get(keys.removal(top)) is not None or self._is_trash(top)):
-                break
-        else:
+    def reweigh_trees(self, *, has_recounted: bool) -> None:
+        """Call `reweigh` for each removed tree whose contents have changed.
+
+        Such a change reaches the topmost account, unless it is a recount of hard links.
+        """
+        tops = [top for top, account in self._accounts.trees.items() if account.changed and not account.parent]
+        if not (has_recounted or any(self._txn.get(keys.removal(top)) is not None or self._is_trash(top) for top in tops)):
             return
         for ino in [ino for ino, account in self._accounts.trees.items() if account.changed]:
             if self._txn.get(keys.removal(ino)) is not None and (value := self._txn.get(keys.inode(ino))) is not None:
@@ -134,8 +154,7 @@ class Removals:
     def _weight(self, inode: Inode) -> Usage:
         cost = cost_of(inode)
         if inode.nlink and inode.is_dir:
-            account = self._accounts.tree(inode.ino)
-            cost = cost.plus(Cost(account.bytes, account.files, account.dirs))
+            cost = cost.plus(self._accounts.tree(inode.ino).contents)
         return Usage(cost.bytes, cost.files + cost.dirs)
 
     def _removal_above(self, volume: int, path: dict[int, Account], *, detached: bool) -> Removal | None:
@@ -162,21 +181,11 @@ class Removals:
         elif inode.parent:
             removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
         else:
-            # The file has hard links, and any of them may be inside a trash entry. Such an entry is among the top levels of the
-            # first chain of ancestors that reaches it, so only those levels are checked.
-            chains = [
-                chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._accounts.parent_of)
-            ]
-            has_trash = self._accounts.trash(inode.volume) in [chain[-1] for chain in chains if chain]
-            records = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
-            removals = [record for record in records if record is not None and record.stage is Stage.KEPT]
+            removals = [*entries_above(self._txn, inode, self._accounts.trash(inode.volume), self._accounts.parent_of)]
         for key in {key for removal in removals if removal is not None for key in removal.accounts}:
             account = self._accounts.by_key(key)
             budget = self.budget(key, is_journaled) or budgets.Budget(inode.volume)
-            if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
-                unevicted = budgets.excess(budget.kept, limits.budget).bytes if inode.nlink else 0
-                overhang = budgets.overhang(budget, limits, more_bytes + unevicted).bytes
-                if overhang and account.bytes + overhang > limits.quota.bytes:
-                    raise FsError(
-                        errno.EDQUOT, f"removed files that are still open exceed a quota of {limits.quota.bytes} bytes"
-                    )
+            if account is None or (limits := account.limits) is None or not limits.quota.bytes:
+                continue
+            if more_bytes > budgets.room(budget, limits, used(account)[0], has_name=bool(inode.nlink)):
+                raise FsError(errno.EDQUOT, f"removed files that are still open exceed a quota of {limits.quota.bytes} bytes")

@@ -47,17 +47,14 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
     cost = cost_of_copy(txn, top)
     for _, account in ancestors:
-        if not _fits(quotas.headroom(account, now_ns), cost):
+        if not _fits(quotas.headroom(quotas.with_unnamed(account), now_ns), cost):
             amount = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
             raise FsError(errno.EDQUOT, f"the clone needs {amount}, which would exceed a quota; see `keelfs quota list`")
     return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost))
 
 
 def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
-    """Return what a copy of `top` adds to the usage of each of the copy's ancestors.
-
-    A hard-linked file counts once for each directory that has one of its names.
-    """
+    """Return what a copy of `top` adds to the usage of each of the copy's ancestors."""
     if not top.is_dir:
         return cost_of(top)
     account = quotas.of_directory(txn, top.ino)

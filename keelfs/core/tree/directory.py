@@ -4,7 +4,7 @@ An entry has two keys: by name for lookups, by cookie for listings. A file with 
 A file with several has a count per directory instead (keys.LINK), and parent 0.
 
 Functions that write return the changed inodes without storing them, so that the operation stores each inode once. They also
-update the accounts: each name counts as an inode, and a file's bytes count once in each directory that holds a name of it.
+update the accounts (space/accounting.py).
 """
 
 from __future__ import annotations
@@ -142,11 +142,14 @@ def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
         ctx.accounting.add_names(inode.volume, 1)
     else:
         ctx.accounting.removals.release(inode)
-    return add_name(txn, ctx, inode, parent)
+    named = add_name(txn, ctx, inode, parent)
+    if inode.nlink:
+        ctx.accounting.links.count(named, inode.parent, parent)
+    return named
 
 
 def add_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
-    """Like `gain_name`, but the caller updates the accounts."""
+    """Like `gain_name`, but the caller updates the accounts, and has the file's links counted."""
     if not inode.nlink:
         txn.delete(keys.orphan(inode.ino))
         return _with_links(ctx, inode, 1, parent)
@@ -171,6 +174,7 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
         ctx.accounting.add_names(inode.volume, -1)
         _count_link(txn, inode, parent, -1)
         new_parent = _last_parent(txn, ctx, inode) if nlink == 1 else 0
+        ctx.accounting.links.count(inode, parent, new_parent)
     return _with_links(ctx, inode, nlink, new_parent)
 
 
@@ -196,6 +200,7 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
         accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
         _count_link(txn, inode, source, -1)
         _count_link(txn, inode, target, 1)
+        accounting.links.count(inode, source, target)
         return _with_links(ctx, inode, inode.nlink, 0)
     cost = accounting.cost_with_contents(inode)
     accounting.add_to_directory(source, cost, -1)

@@ -264,7 +264,9 @@ class TreeRemoval:
                 return True
             inode = remainder
         had_backlog = inode.nlink == 2 and txn.get(keys.backlog(inode.ino)) is not None
+        counted = ctx.accounting.links.work
         inode = directory.lose_name(txn, ctx, inode, parent)
+        self.left -= (ctx.accounting.links.work - counted) // _LEVELS_PER_INODE
         directory.store(txn, inode)
         self.survivors[inode.ino] = inode, parent
         # `lose_name` has charged the ancestors of the file's last name, so count that walk as work.

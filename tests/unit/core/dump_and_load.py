@@ -111,7 +111,7 @@ def facts(txn: ReadTxn, name: str, path: bytes = b"", *, has_trash: bool = True)
         first_path = first_names.setdefault(inode.ino, inode_path)
         yield inode_path, first_path, *_attributes(txn, inode), *_data(txn, volume, inode)
         if inode.is_dir:
-            account = quotas.of_directory(txn, inode.ino)
+            account = quotas.of_directory(txn, inode.ino)._replace(unnamed=None)  # a copy has no open files
             if volume_trash is not None and not has_trash and inode is root:
                 account = account._replace(dirs=account.dirs - 1 - quotas.of_directory(txn, volume_trash.ino).dirs)
             # Compare whether a soft limit is exceeded, but not since when: a load restarts its grace time

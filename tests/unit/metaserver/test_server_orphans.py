@@ -58,6 +58,7 @@ class Parts:
         self.bench = bench
         self.open_files = OpenFiles()
         self.orphans = Orphans(bench.store, bench.writes, self.open_files, bench.share)
+        self.open_files.on_free = self.orphans.freed
         bench.state.observers.add(self.orphans)
 
     def exists(self, ino):

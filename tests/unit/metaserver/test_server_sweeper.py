@@ -29,6 +29,7 @@ class LeaderParts:
         self.bench = bench
         self.open_files = OpenFiles()
         self.orphans = Orphans(bench.store, bench.writes, self.open_files, bench.share)
+        self.open_files.on_free = self.orphans.freed
         share = BackgroundShare(bench.writes, lambda _: pace()) if pace else bench.share
         self.sweeper = Sweeper(bench.store, bench.writes, self.open_files, self.orphans, share, interval_s=0.001)
         bench.state.observers = Observers(self.orphans, self.sweeper)

@@ -32,6 +32,7 @@ HOUSEKEEPING = {
     "settle",
     "expire_receipts",
     "recharge",
+    "count_removed",
     "change_classes",
     "set_lock",
     "cancel_lock",

@@ -1,0 +1,279 @@
+"""Makes a hard-linked file count once in each directory above its names, as in du(1) (decision 0017).
+
+An account is the sum of what its directories hold (accounting.py), so that it can move with its tree. Its field `repeated` is
+the part of that sum which counts a file again. Two kinds of keys keep it exact:
+
+    COUNTED       for a file and a directory with names of it: how many, and the directories in which they are counted
+    LINKED_BELOW  for a directory and a file: the sum of the COUNTED keys that list the directory, and the file's bytes
+
+Rules
+ - `LinkCounter.count` makes a COUNTED key agree with its LINK key and the tree. It may be called at any time, and repeated.
+ - A directory that moves gets a backlog (keys.BACKLOG) if such files are below it. The entry works it off as far as STEP
+   allows, and Recharge does the rest. Meanwhile the former ancestors count too little, and the new ones too much.
+ - The links of a state with an earlier format are counted in the order of their files' numbers (keys.UNCOUNTED), by Recharge.
+   Until its turn, a file counts once in each directory that has a name of it.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.ancestors import has_links, links_of
+from keelfs.core.inode.usage import Cost, bytes_of, cost_of
+from keelfs.core.model import Inode, Usage
+from keelfs.core.space import budgets
+from keelfs.core.space.accounts import OpenAccounts, is_exact
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: The keys that one entry may read for backlogs. That is enough for about 200 files.
+STEP: Final = 4096
+#: A check of quotas looks at this many hard-linked files of a moving tree. The others count as if they had no names elsewhere.
+CHECKED_MAX: Final = 1024
+#: How many walked levels (OpenAccounts.walked) take as long as updating one key.
+_LEVELS_PER_KEY: Final = 16
+
+_COUNTED: Final = struct.Struct(">BI")
+_BELOW: Final = struct.Struct(">BIIQ")
+
+
+class Counted(NamedTuple):
+    """The names that a file has in one directory, and that directory with its ancestors at the time of the count."""
+
+    names: int = 0
+    path: tuple[int, ...] = ()
+
+
+class Below(NamedTuple):
+    """A file has `names` names below a directory, in `parents` directories, and is charged `bytes` in each of those."""
+
+    parents: int = 0
+    names: int = 0
+    bytes: int = 0
+
+    @property
+    def repeated(self) -> Usage:
+        return Usage((self.parents - 1) * self.bytes, self.names - 1) if self.parents else budgets.NOTHING
+
+
+class Shift(NamedTuple):
+    """A name of an inode that is about to arrive in a directory (`sign` 1), or to leave it (-1)."""
+
+    directory: int
+    inode: Inode
+    sign: int
+
+
+def encode_counted(counted: Counted) -> bytes:
+    return struct.pack(f"{_COUNTED.format}{len(counted.path)}Q", codec.VERSION, counted.names, *counted.path)
+
+
+def decode_counted(value: bytes) -> Counted:
+    levels, rest = divmod(len(value) - _COUNTED.size, 8)
+    if levels < 1 or rest or value[0] != codec.VERSION:
+        raise CorruptState("not a count of names")
+    return Counted(_COUNTED.unpack_from(value)[1], struct.unpack_from(f">{levels}Q", value, _COUNTED.size))
+
+
+def encode_below(below: Below) -> bytes:
+    return _BELOW.pack(codec.VERSION, *below)
+
+
+def decode_below(value: bytes) -> Below:
+    if len(value) != _BELOW.size or value[0] != codec.VERSION:
+        raise CorruptState("not a count of the names below a directory")
+    below = Below(*_BELOW.unpack(value)[1:])
+    if not 0 < below.parents <= below.names:
+        raise CorruptState(f"a file cannot have {below.names} names in {below.parents} directories")
+    return below
+
+
+def begin_migration(txn: WriteTxn) -> None:
+    """Have all hard links counted, because some were made under an earlier format."""
+    if is_exact(txn) and next(iter(txn.scan(keys.LINK)), None) is not None:
+        txn.put(keys.UNCOUNTED, codec.encode_counter(0))
+
+
+def next_uncounted(txn: ReadTxn) -> int:
+    """Return the file with which the migration goes on, or 0."""
+    value = txn.get(keys.UNCOUNTED)
+    pairs = () if value is None else txn.scan(keys.LINK, keys.link(codec.decode_counter(value), keys.U64_MAX))
+    return next((keys.number_at(key) for key, _ in pairs), 0)
+
+
+def add_backlog(txn: WriteTxn, ino: int, after: int = 0) -> None:
+    """Have a file's directories, or a directory's files, counted again from `after` on."""
+    key = keys.backlog(ino)
+    if (value := txn.get(key)) is None:
+        txn.put(key, codec.encode_backlog(after, again=False))
+    else:
+        # Keep the cursor, and request another round afterwards. If each change reset the cursor, frequent changes would keep
+        # the round from ever finishing.
+        txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
+
+
+def advance_backlog(txn: WriteTxn, ino: int, last: int, *, again: bool) -> None:
+    """Record that a round has reached `last`, or with 0 its end."""
+    if last or again:
+        txn.put(keys.backlog(ino), codec.encode_backlog(last, again=again and bool(last)))
+    else:
+        txn.delete(keys.backlog(ino))
+
+
+class LinkCounter:
+    """Keeps `repeated` up to date during one log entry. `work` counts the keys that it has read."""
+
+    def __init__(self, txn: WriteTxn, accounts: OpenAccounts) -> None:
+        self._txn = txn
+        self._accounts = accounts
+        self.work = 0
+
+    # changes of one file
+
+    def count(self, inode: Inode, *parents: int) -> None:
+        """Count the names that a file now has in these directories. Directory 0 is ignored."""
+        if self._accounts.is_exact:
+            for parent in dict.fromkeys(filter(None, parents)):
+                self._count(inode, parent, self._counted(inode.ino, parent))
+
+    def resize(self, inode: Inode, parents: Iterable[int]) -> None:
+        """Record a file's new size in these directories and their ancestors."""
+        if self._accounts.is_exact:
+            for directory in self._accounts.sums((parent, Cost()) for parent in parents):
+                self._add(directory, inode, 0, 0)
+
+    def _counted(self, ino: int, parent: int) -> Counted:
+        self.work += 1
+        value = self._txn.get(keys.counted(ino, parent))
+        return Counted() if value is None else decode_counted(value)
+
+    def _count(self, inode: Inode, parent: int, old: Counted) -> None:
+        value = self._txn.get(keys.link(inode.ino, parent))
+        new = Counted() if value is None else Counted(codec.decode_names(value).number, (*self._accounts.path(parent),))
+        before, after = set(old.path), set(new.path)
+        for directory in dict.fromkeys(old.path + new.path):
+            was_in, is_in = directory in before, directory in after
+            self._add(directory, inode, is_in - was_in, is_in * new.names - was_in * old.names)
+        self._accounts.walked += _LEVELS_PER_KEY * len(before | after)
+        if new != old and new.names:
+            self._txn.put(keys.counted(inode.ino, parent), encode_counted(new))
+        elif new != old:
+            self._txn.delete(keys.counted(inode.ino, parent))
+
+    def _below(self, directory: int, ino: int) -> Below:
+        self.work += 1
+        value = self._txn.get(keys.linked_below(directory, ino))
+        return Below() if value is None else decode_below(value)
+
+    def _add(self, directory: int, inode: Inode, parents: int, names: int) -> None:
+        old = self._below(directory, inode.ino)
+        new = Below(old.parents + parents, old.names + names, bytes_of(inode))
+        if new == old or not (old.parents or parents or names):
+            return
+        if not (0 < new.parents <= new.names or new.parents == new.names == 0):
+            raise CorruptState(f"inode {inode.ino} would have {new.names} names below directory {directory}")
+        if new.parents:
+            self._txn.put(keys.linked_below(directory, inode.ino), encode_below(new))
+        else:
+            self._txn.delete(keys.linked_below(directory, inode.ino))
+        # A former ancestor of a moved directory may have been deleted since.
+        if new.repeated != old.repeated and self._accounts.has_tree(directory):
+            account = self._accounts.tree(directory)
+            account.repeated = budgets.plus(account.repeated, budgets.plus(new.repeated, old.repeated, -1))
+            account.changed = True
+            if min(account.repeated) < 0:
+                raise CorruptState(f"directory {directory} would count {account.repeated} twice")
+
+    # backlogs
+
+    def recount(self, inode: Inode, parents: Iterable[int], moved: int = 0) -> int:
+        """Count a file in these directories as far as STEP allows. Returns the last one if others remain, and otherwise 0.
+
+        With `moved`, only the names are counted that were below that directory.
+        """
+        last = 0
+        for parent in parents if self._accounts.is_exact else ():
+            if last and self.work >= STEP:
+                return last
+            old, last = self._counted(inode.ino, parent), parent
+            if not moved or moved in old.path:
+                self._count(inode, parent, old)
+        return 0
+
+    def _recount_all(self, inode: Inode, moved: int = 0) -> None:
+        parents = [parent for parent, _ in islice(links_of(self._txn, inode.ino), max(STEP - self.work, 0) + 2)]
+        if last := self.recount(inode, parents, moved):
+            add_backlog(self._txn, inode.ino, last)
+
+    def note_move(self, directory: int) -> None:
+        """Count the files below a directory in its new ancestors instead of the former ones."""
+        if self._accounts.is_exact and self._files_below(directory, 0, 1):
+            add_backlog(self._txn, directory)
+            if self.work < STEP:
+                self.follow_move(directory)
+
+    def follow_move(self, directory: int) -> None:
+        """Take the next step of a moved directory's backlog."""
+        last, again = codec.decode_backlog(self._txn.get(keys.backlog(directory)) or b"")
+        while files := self._files_below(directory, last, 1):
+            self._recount_all(self._load(last := files[0][0]), directory)
+            if self.work >= STEP:
+                break
+        advance_backlog(self._txn, directory, last if self._files_below(directory, last, 1) else 0, again=again)
+
+    def migrate(self, volume: int) -> None:
+        """Count the next files that have hard links from an earlier format, as long as they are in this volume."""
+        while (ino := next_uncounted(self._txn)) and (inode := self._find(ino)) is not None and inode.volume == volume:
+            self._recount_all(inode)
+            self._txn.put(keys.UNCOUNTED, codec.encode_counter(ino))
+            if self.work >= STEP:
+                break
+        if not next_uncounted(self._txn):
+            self._txn.delete(keys.UNCOUNTED)
+
+    def _files_below(self, directory: int, after: int, limit: int) -> list[tuple[int, Below]]:
+        pairs = self._txn.scan(keys.all_linked_below(directory), keys.linked_below(directory, after))
+        return [(keys.number_at(key, 9), decode_below(value)) for key, value in islice(pairs, limit)]
+
+    def _find(self, ino: int) -> Inode | None:
+        value = self._txn.get(keys.inode(ino))
+        return None if value is None else codec.decode_inode(ino, value)
+
+    def _load(self, ino: int) -> Inode:
+        if (inode := self._find(ino)) is None:
+            raise CorruptState(f"inode {ino} is counted in a directory, and does not exist")
+        return inode
+
+    # checks
+
+    def growth(self, directory: int, shifts: Sequence[Shift]) -> Cost:
+        """Return by how much these shifts change what a directory holds, with each file counted once."""
+        inside = [(inode, sign) for parent, inode, sign in shifts if directory in self._accounts.path(parent)]
+        total = Cost()
+        files: dict[int, tuple[int, int, int, int]] = {}  # by inode: bytes, names before and after, how often it is in `total`
+        for inode, sign in inside:
+            if (inode, -sign) in inside:  # it stays below the directory
+                continue
+            total = total.plus(cost_of(inode), sign)
+            if inode.is_dir:
+                total = total.plus(self._accounts.tree(inode.ino).contents, sign)
+            for ino, below, present in self._files_of(inode, directory):
+                size, before, after, times = files.get(ino, (below.bytes, present, present, 0))
+                files[ino] = size, before, after + sign * below.names, times + sign
+        for size, before, after, times in files.values():
+            total = total.plus(Cost(size, 1), (after > 0) - (before > 0) - times)
+        return total
+
+    def _files_of(self, inode: Inode, directory: int) -> Iterator[tuple[int, Below, int]]:
+        """Yield the files that move with a name and may have others, each with the names that it has below `directory`."""
+        if inode.is_dir:
+            for ino, below in self._files_below(inode.ino, 0, CHECKED_MAX if self.work < STEP else 0):
+                yield ino, below, self._below(directory, ino).names
+        elif has_links(inode):
+            yield inode.ino, Below(1, 1, bytes_of(inode)), self._below(directory, inode.ino).names
+        else:
+            yield inode.ino, Below(1, 1, bytes_of(inode)), int(directory in self._accounts.path(inode.parent))

@@ -1,0 +1,149 @@
+"""Tells the state which removed files are open, so that they count against their quotas (core/space/unnamed.py).
+
+A file is looked at when it loses its last name, and again whenever a session may have closed it. A volume without limits is
+left alone until it gets one. A new leader keeps the records until the earlier sessions have reported their open files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Container, Set
+from itertools import chain, islice
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core import footprint, keys, quarantine
+from keelfs.core.declaration import Does
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Ino
+from keelfs.core.operations import types_that
+from keelfs.core.ops import count_removed
+from keelfs.core.paging import Paged
+from keelfs.core.space import accounts, unnamed
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+BATCH: Final = 64
+_RETRY_S: Final = 1.0
+
+
+class OpenRemovals:
+    """`unlimited` has the volumes that certainly have no limits."""
+
+    def __init__(
+        self, txn: ReadTxn, writes: Writes, open_files: OpenFiles, orphans: Orphans, unlimited: Container[int]
+    ) -> None:
+        self._txn = txn
+        self._writes = writes
+        self._open_files = open_files
+        self._orphans = orphans
+        self._unlimited = unlimited
+        self._watched: set[int] = set()  # removed files that may be open, or are counted
+        self._due: dict[int, None] = {}
+        self._closed: set[int] = set()  # closed files that may still be counted
+        self._needs_survey = False
+        self._wake = asyncio.Event()
+
+    @property
+    def handlers(self) -> Handlers:
+        limiting = dict.fromkeys((ops.SetQuota, ops.SetVolume, ops.RaiseFormat), lambda _item, _result: self.survey())
+        return {**dict.fromkeys(types_that(Does.ORPHAN), self._on_removed), **limiting}
+
+    def _on_removed(self, _: Item, result: Result) -> None:
+        for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
+            if inode is not None and inode.volume not in self._unlimited and unnamed.is_removed(inode):
+                self._look_at(inode.ino)
+
+    def survey(self) -> None:
+        """Look at all files that are open or counted."""
+        self._needs_survey = True
+        self._wake.set()
+
+    def freed(self, ino: int) -> None:
+        """Note that the last session has released an inode, or that a presumption has ended."""
+        if ino in self._watched:
+            self._look_at(ino)
+            if not self._open_files.held(ino):
+                self._closed.add(ino)
+
+    def _look_at(self, ino: int) -> None:
+        self._watched.add(ino)
+        self._due[ino] = None
+        self._wake.set()
+
+    def is_freeing(self, limited: Set[bytes]) -> bool:
+        """Whether one of these accounts still counts a file that has been closed."""
+        for ino in self._still_counted():
+            inode, record = footprint.find(self._txn, ino), unnamed.find(self._txn, ino)
+            assert inode is not None
+            assert record is not None
+            owners = unnamed.owners_of(inode)
+            if self._may_change(inode.volume) and not limited.isdisjoint(
+                (keys.ledger(inode.volume), *owners, *record.accounts)
+            ):
+                return True
+        return False
+
+    def _still_counted(self) -> set[int]:
+        is_open, txn = self._open_files.held, self._txn
+        self._closed = {ino for ino in self._closed if txn.get(keys.unnamed(ino)) is not None and not is_open(ino)}
+        return self._closed
+
+    def _may_change(self, volume: int) -> bool:
+        return self._orphans.may_remove(volume) and quarantine.find(self._txn, volume) is None
+
+    async def run(self) -> None:
+        """Keep the records up to date, until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            if self._needs_survey:
+                await self._survey()
+            while batch := [*islice(self._due, BATCH)]:
+                for ino in batch:
+                    del self._due[ino]
+                if due := [*filter(None, map(self._operation, batch))]:
+                    await self._log(due)
+                await asyncio.sleep(0)
+            self._still_counted()
+
+    async def _survey(self) -> None:
+        self._needs_survey = False
+        counted = (keys.number_at(key) for key, _ in Paged(self._txn).scan(keys.UNNAMED))
+        async for ino in paced(chain(counted, [*self._open_files.inodes()])):
+            with contextlib.suppress(CorruptState):  # fsck reports damage
+                if (inode := footprint.find(self._txn, ino)) is not None and unnamed.is_removed(inode):
+                    self._look_at(ino)
+
+    def _operation(self, ino: int) -> ops.CountRemoved | None:
+        """Return the operation that corrects a file's record, if that is wrong."""
+        is_open = self._open_files.count_of_inode(ino) > 0
+        if not is_open and (self._open_files.held(ino) or self._orphans.is_in_grace):
+            return None  # `freed` or `survey` follows when this is known
+        if not is_open:
+            self._watched.discard(ino)
+        op = ops.CountRemoved(Ino(ino), is_open)
+        with contextlib.suppress(CorruptState):
+            inode = count_removed.due(self._txn, op)
+            if inode is not None and accounts.is_exact(self._txn) and self._may_change(inode.volume):
+                return op if not (is_open and inode.volume in self._unlimited) else None
+        return None
+
+    async def _log(self, due: list[ops.CountRemoved]) -> None:
+        try:
+            await asyncio.gather(*[self._writes.call(op, overtakes=True) for op in due])
+        except ReplicationError as error:
+            _log.warning("counting removed files that are open is delayed", reason=str(error))
+            await asyncio.sleep(_RETRY_S)
+            for op in due:
+                self._look_at(op.ino)

@@ -1,0 +1,417 @@
+"""A file counts once in each quota: whatever its names, while it is open without one, and under the current default limits.
+
+The judge of the random test walks the directories as du(1) does, and knows nothing of accounts.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+
+import pytest
+
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, reads
+from keelfs.core.cluster import formats
+from keelfs.core.entry import ROOT, Cred, Item
+from keelfs.core.errors import FsError
+from keelfs.core.inode import ancestors, usage
+from keelfs.core.model import RENAME_RESTORE, Limits
+from keelfs.core.repair import plan
+from keelfs.core.space import links, quotas
+from keelfs.core.space.accounts import DEFAULT_ID
+from tests.kit.core.core_world import World
+from tests.kit.core.soundness import require_sound
+from tests.unit.core.dump_and_load import check_reload
+
+UNIT = 4096
+USER = Cred(1000, 1000, skip_checks=True)
+
+
+class Volume(World):
+    def __init__(self, settings: str = "{}", *, is_old: bool = False) -> None:
+        super().__init__(settings)
+        if is_old:
+            self.txn.delete(keys.FORMAT)
+
+    def mkdir(self, *paths: str) -> None:
+        for path in paths:
+            assert not self.do(e.MkDir(*self.place(path), 0o777, 0, ROOT)).errno
+
+    def place(self, path: str) -> tuple[int, bytes]:
+        parent, _, name = path.rpartition("/")
+        return self.resolve(parent), name.encode()
+
+    def file(self, path: str, units: int, cred: Cred = USER) -> int:
+        ino = self.inode_of(e.Create(*self.place(path), 0o644, 0, True, cred)).ino
+        assert not (units and self.grow(ino, units))
+        return ino
+
+    def grow(self, ino: int, units: int) -> int:
+        return self.do(e.Fallocate(ino, 0, 0, units * UNIT)).errno
+
+    def link(self, ino: int, path: str) -> int:
+        return self.do(e.Link(ino, *self.place(path), ROOT)).errno
+
+    def move(self, source: str, target: str, flags: int = 0) -> int:
+        return self.do(e.Rename(*self.place(source), *self.place(target), flags, ROOT)).errno
+
+    def unlink(self, path: str) -> None:
+        assert not self.do(e.Unlink(*self.place(path), ROOT)).errno
+
+    def limit(self, path: str, units: int, inodes: int = 0) -> None:
+        assert not self.serve(
+            e.SetQuota(self.volume, e.QUOTA_DIRECTORY, self.resolve(path), Limits(units * UNIT, inodes))
+        ).errno
+
+    def limit_user(self, uid: int, limits: Limits | None) -> None:
+        assert not self.serve(e.SetQuota(self.volume, e.QUOTA_USER, uid, limits)).errno
+
+    def use(self, path: str) -> tuple[int, int]:
+        """The units and files that count against a directory's quota."""
+        account = quotas.with_unnamed(quotas.of_directory(self.txn, self.resolve(path)))
+        return account.bytes // UNIT, account.files
+
+    def use_of(self, uid: int) -> int:
+        return quotas.of_owner(self.txn, self.volume, keys.USER, uid).bytes // UNIT
+
+    def room(self, ino: int) -> int:
+        """The units that a mount may reserve for a file."""
+        limits = quotas.byte_limits(self.txn, reads.getattr(self.txn, ino), self.now_ns)
+        return min(limit.left // limit.times for limit in limits.values()) // UNIT
+
+    def step(self) -> bool:
+        """Take one step of the leader's background work, if there is any."""
+        ino = next((keys.number_at(key) for key, _ in self.txn.scan(keys.BACKLOG)), 0) or links.next_uncounted(self.txn)
+        return bool(ino) and not self.serve(e.Recharge(ino)).errno
+
+    def settle(self) -> int:
+        steps = 0
+        while self.step():
+            require_sound(self.txn)
+            steps += 1
+        return steps
+
+    def du(self, top: int) -> dict[int, tuple[int, int]]:
+        """The bytes and files below each directory."""
+        sums = {}
+
+        def files_below(ino: int) -> dict[int, int]:
+            files = {}
+            for *_, inode in reads.readdir(self.txn, ino, 0, 10_000, attrs=True).entries:
+                files |= files_below(inode.ino) if inode.is_dir else {inode.ino: inode.allocated}
+            sums[ino] = sum(files.values()), len(files)
+            return files
+
+        files_below(top)
+        return sums
+
+    def require_du(self) -> None:
+        expected = self.du(self.root)
+        assert {ino: quotas.of_directory(self.txn, ino)[1:3] for ino in expected} == expected
+        require_sound(self.txn)
+
+
+def home(**options) -> tuple[Volume, int]:
+    """A file of 20 units in a cache, linked into five environments."""
+    world = Volume(**options)
+    world.mkdir("home", "home/cache", "home/envs", "other", *[f"home/envs/{number}" for number in range(5)])
+    ino = world.file("home/cache/lib", 20)
+    for number in range(5):
+        assert not world.link(ino, f"home/envs/{number}/lib")
+    return world, ino
+
+
+# --- hard links ---
+
+
+def test_links_are_free_in_a_full_quota_and_cost_in_another() -> None:
+    world, ino = home()
+    world.limit("home", 20, inodes=8)
+    world.limit("other", 19)
+    assert world.use("home") == world.use("home/envs") == world.use("") == (20, 1)
+    assert not world.link(ino, "home/lib")
+    assert not world.move("home/lib", "home/envs/lib")
+    assert world.link(ino, "other/lib") == world.move("home/envs/lib", "other/lib") == errno.EDQUOT
+    world.require_du()
+
+
+def test_a_linked_file_grows_once_and_its_reservation_agrees() -> None:
+    world, ino = home()
+    world.limit("home", 30)
+    assert world.room(ino) == 10
+    assert world.grow(ino, 31) == errno.EDQUOT
+    assert not world.grow(ino, 30)
+    world.require_du()
+
+
+def test_a_tree_needs_room_only_for_what_the_quota_does_not_have() -> None:
+    world, _ = home()
+    world.limit("other", 19)
+    assert world.move("home/envs", "other/envs") == errno.EDQUOT
+    world.limit("other", 20)
+    world.limit("home", 20)
+    assert not world.move("home/envs", "other/envs")
+    assert world.use("home") == world.use("other") == (20, 1)
+    assert not world.move("other/envs", "home/envs")
+    assert world.use("other") == (0, 0)
+
+
+def test_replacing_one_of_several_names_frees_nothing() -> None:
+    world, _ = home()
+    world.limit("home", 30)
+    world.file("other/new", 20)
+    assert world.move("other/new", "home/cache/lib") == errno.EDQUOT
+    assert world.move("other/new", "home/cache/lib", e.RENAME_EXCHANGE) == errno.EDQUOT
+    assert world.move("other", "home/envs", e.RENAME_EXCHANGE) == errno.EDQUOT
+
+
+def test_a_tree_with_links_fits_into_the_trash_of_its_quota() -> None:
+    world, _ = home(settings='{"trash_days":1}')
+    world.limit("home", 30)
+    assert world.serve(e.RemoveTree(*world.place("home/envs"), False, ROOT)).arrivals
+    world.require_du()
+
+
+def test_names_beyond_the_free_ones_count_as_inodes(monkeypatch) -> None:
+    monkeypatch.setattr(usage, "NAMES_MAX", 0)
+    monkeypatch.setattr(usage, "NAMES_FREE", 2)
+    world = Volume()
+    world.limit("", 0, inodes=3)
+    ino = world.file("f", 1)
+    assert [world.link(ino, str(number)) for number in range(9)] == [0] * 8 + [errno.EDQUOT]
+    assert world.use("") == (1, 3)
+
+
+def test_the_work_for_a_link_does_not_grow_with_the_number_of_names() -> None:
+    world = Volume()
+    ino, writes = world.file("f", 1), []
+    for number in range(40):
+        world.mkdir(f"d{number}")
+        before = world.txn.writes
+        world.link(ino, f"d{number}/f")
+        writes.append(world.txn.writes - before)
+    assert len(set(writes[1:])) == 1
+
+
+def random_change(world: Volume, rng: random.Random) -> e.Op:
+    def place() -> int:
+        try:
+            return world.resolve("/".join(rng.choices("abc", k=rng.randrange(4))))
+        except FsError:
+            return world.root
+
+    def name() -> bytes:
+        return rng.choice([b"a", b"b", b"c", b"f", b"g", b"h"])
+
+    files = [keys.number_at(key) for key, _ in world.txn.scan(keys.CHUNK)][-4:] or [0]
+    return rng.choice(
+        [
+            *[e.MkDir(place(), rng.choice([b"a", b"b", b"c"]), 0o777, 0, ROOT)] * 2,
+            e.Create(place(), rng.choice([b"f", b"g", b"h"]), 0o644, 0, False, USER),
+            e.Fallocate(
+                rng.choice([keys.number_at(key) for key, _ in world.txn.scan(keys.INODE)]), 0, 0, rng.randrange(1, 9) * UNIT
+            ),
+            e.SetAttr(rng.choice(files), e.SetAttrValid.SIZE, 0, 0, 0, rng.randrange(1, 9) * UNIT, 0, 0, 0, ROOT),
+            *[e.Link(rng.choice(files), place(), rng.choice([b"f", b"g", b"h"]), ROOT)] * 4,
+            *[e.Rename(place(), name(), place(), name(), rng.choice([0, e.RENAME_EXCHANGE]), ROOT)] * 4,
+            e.Unlink(place(), name(), ROOT),
+            e.RmDir(place(), name(), ROOT),
+            e.CountRemoved(rng.choice(files), rng.random() < 0.7),
+            e.RemoveTree(place(), name(), rng.random() < 0.5, ROOT)
+            if rng.random() < 0.3
+            else e.Sweep(world.volume, 3, (), 1 << 62),
+        ]
+    )
+
+
+@pytest.mark.parametrize("step", [links.STEP, 1])
+@pytest.mark.parametrize("seed", range(4))
+def test_every_directory_agrees_with_du_after_random_changes_and_a_migration(monkeypatch, seed: int, step: int) -> None:
+    """With a step of 1, the backlogs and the migration lag behind the changes."""
+    monkeypatch.setattr(links, "STEP", step)
+    rng = random.Random(seed)
+    world = Volume(f'{{"trash_days":{seed % 2}}}', is_old=True)
+    for turn in range(400):
+        if turn == 150:
+            world.serve(e.RaiseFormat(formats.NEWEST))
+        changes = [random_change(world, rng) for _ in range(rng.randrange(1, 4))]
+        world.apply(*[Item(world.session, 0, 0, op) for op in changes if turn >= 150 or not op.declared.since])
+        if rng.random() < 0.2:
+            world.step()
+        if turn % 10 == 9:
+            require_sound(world.txn)
+        if turn > 200 and turn % 50 == 49:
+            world.settle()
+            world.require_du()
+    check_reload(world.txn)
+
+
+def test_a_file_in_more_directories_than_one_step_reaches_counts_once(monkeypatch) -> None:
+    world = Volume()
+    world.mkdir("a", "b", *[f"a/{number}" for number in range(ancestors.REACH // 2 + 50)])
+    ino = world.file("a/f", 1)
+    for number in range(ancestors.REACH // 2 + 50):
+        world.link(ino, f"a/{number}/f")
+    assert not world.grow(ino, 5)
+    assert not world.move("a", "b/a")
+    assert world.settle() > 1
+    world.require_du()
+
+
+def test_old_links_keep_their_charge_until_the_format_is_raised_and_are_then_counted_in_steps(monkeypatch) -> None:
+    monkeypatch.setattr(links, "STEP", 8)
+    world, _ = home(is_old=True)
+    other = world.file("home/cache/other", 1)
+    world.link(other, "home/other")
+    assert world.use("home") == (122, 8)
+    assert not any(key[:1] in (keys.COUNTED, keys.LINKED_BELOW) for key in world.txn.data)
+    world.serve(e.RaiseFormat(formats.NEWEST))
+    assert world.settle() > 2
+    assert world.use("home") == (21, 2)
+    assert keys.UNCOUNTED not in world.txn.data
+
+
+@pytest.mark.parametrize("prefix", [keys.COUNTED, keys.LINKED_BELOW, keys.UNNAMED])
+@pytest.mark.parametrize("is_stray", [False, True])
+def test_fsck_repairs_the_counts(prefix: bytes, is_stray: bool) -> None:
+    world, _ = home()
+    ino = world.file("home/log", 3)
+    world.unlink("home/log")
+    world.serve(e.CountRemoved(ino, True))
+    key, value = next(world.txn.scan(prefix))
+    world.txn.put(key[:-1] + b"\xf0", value) if is_stray else world.txn.delete(key)
+    repair = plan.plan(world.txn)
+    assert repair.found
+    assert not repair.left
+    for key, _, new in repair.changes:
+        world.txn.delete(key) if new is None else world.txn.put(key, new)
+    assert not invariants.check(world.txn)
+    world.require_du()
+
+
+# --- removed files that are open ---
+
+
+@pytest.mark.parametrize("trash_days", [0, 1])
+@pytest.mark.parametrize("kind", ["directory", "user", "volume"])
+@pytest.mark.parametrize("is_counted", [False, True])
+def test_a_removed_file_grows_only_to_its_quota(kind: str, trash_days: int, is_counted: bool) -> None:
+    capacity = 16 * UNIT * (kind == "volume")
+    world = Volume(f'{{"trash_days":{trash_days},"capacity_bytes":{capacity}}}')
+    world.mkdir("d")
+    if kind != "volume":
+        world.limit("d", 16) if kind == "directory" else world.limit_user(1000, Limits(16 * UNIT))
+    world.file("d/kept", 4)
+    ino = world.file("d/log", 2)
+    world.unlink("d/log")
+    if is_counted or kind == "volume":
+        world.serve(e.CountRemoved(ino, True))
+        assert (world.use("d"), world.use_of(1000)) == ((6, 2), 6)
+    assert world.room(ino) == 10
+    assert world.grow(ino, 13) == (errno.ENOSPC if kind == "volume" else errno.EDQUOT)
+    assert not world.grow(ino, 12)
+    assert world.room(ino) == 0
+    require_sound(world.txn)
+
+
+@pytest.mark.parametrize("end", ["close", "restore", "evict"])
+def test_a_file_in_the_trash_counts_until_it_is_closed(end: str) -> None:
+    world = Volume('{"trash_days":1}')
+    world.mkdir("d", "d/sub")
+    world.limit("d", 8)
+    world.limit_user(1000, Limits(8 * UNIT))
+    ino = world.file("d/sub/log", 8)
+    removed = world.do(e.Unlink(*world.place("d/sub/log"), ROOT))
+    world.do(e.RmDir(*world.place("d/sub"), ROOT))
+    world.serve(e.CountRemoved(ino, True))
+    assert (world.use("d"), world.use_of(1000)) == ((8, 1), 8)
+    if end == "restore":
+        label = removed.arrivals[-1][1]
+        assert not world.serve(e.Rename(removed.inode.parent, label, *world.place("d/log"), RENAME_RESTORE, ROOT)).errno
+    elif end == "evict":
+        world.serve(e.Sweep(world.volume, 10, (ino,), 1 << 62, victims=(ino,)))
+        assert not reads.getattr(world.txn, ino).nlink
+    require_sound(world.txn)
+    assert (world.use("d"), world.use_of(1000)) == ((8, 1), 8)
+    world.serve(e.CountRemoved(ino, False))
+    world.serve(e.Reap((ino,), 10))
+    assert (world.use("d"), world.use_of(1000)) == (((8, 1), 8) if end == "restore" else ((0, 0), 0))
+    require_sound(world.txn)
+
+
+def test_a_temporary_file_that_fills_its_quota_can_get_a_name() -> None:
+    world = Volume()
+    world.mkdir("d")
+    ino = world.inode_of(e.TmpFile(world.resolve("d"), 0o600, 0, USER)).ino
+    world.serve(e.CountRemoved(ino, True))
+    world.limit("d", 8)
+    assert not world.grow(ino, 8)
+    assert not world.link(ino, "d/f")
+    assert world.use("d") == (8, 1)
+    world.require_du()
+
+
+def test_the_reservation_for_a_file_in_a_removed_tree_is_what_a_commit_allows() -> None:
+    world = Volume('{"trash_days":1}')
+    world.mkdir("d", "d/sub")
+    world.limit("d", 16)
+    ino = world.file("d/sub/log", 2)
+    world.serve(e.RemoveTree(*world.place("d/sub"), False, ROOT))
+    units = 2 + world.room(ino)
+    assert world.grow(ino, units + 1) == errno.EDQUOT
+    assert not world.grow(ino, units)
+
+
+# --- default quotas ---
+
+
+def test_the_default_applies_to_earlier_owners_and_follows_changes() -> None:
+    world = Volume()
+    ino = world.file("f", 1)
+    for units in (4, 8):
+        world.limit_user(DEFAULT_ID, Limits(units * UNIT))
+        assert dict(quotas.owners(world.txn, world.volume, keys.USER))[1000].limits.bytes == units * UNIT
+        assert world.grow(ino, units + 1) == errno.EDQUOT
+        assert not world.grow(ino, units)
+        assert world.room(ino) == 0
+    world.limit_user(1000, Limits())
+    assert not world.grow(ino, 9)
+    world.limit_user(1000, None)
+    assert world.grow(ino, 10) == errno.EDQUOT
+    world.limit_user(DEFAULT_ID, None)
+    assert not world.grow(ino, 10)
+    require_sound(world.txn)
+
+
+def test_a_new_default_applies_within_its_entry() -> None:
+    world = Volume()
+    ino = world.file("f", 1)
+    default = e.SetQuota(world.volume, e.QUOTA_USER, DEFAULT_ID, Limits(4 * UNIT))
+    changes = e.Fallocate(ino, 0, 0, 2 * UNIT), default, e.Fallocate(ino, 0, 0, 5 * UNIT)
+    assert [result.errno for result in world.apply(*[Item(0, 0, 0, op) for op in changes])] == [0, 0, errno.EDQUOT]
+
+
+def test_the_grace_under_a_default_soft_limit_runs_for_each_owner() -> None:
+    world = Volume()
+    ino = world.file("f", 3)
+    world.limit_user(DEFAULT_ID, Limits(soft_bytes=2 * UNIT, grace_s=100))
+    assert not world.grow(ino, 4)
+    world.waited_ns += 200 * 10**9
+    assert world.grow(ino, 5) == errno.EDQUOT
+    assert world.room(ino) == 0
+    world.limit_user(DEFAULT_ID, Limits(soft_bytes=3 * UNIT, grace_s=100))
+    assert not world.grow(ino, 5)
+    require_sound(world.txn)
+
+
+def test_owners_keep_their_first_default_until_the_format_is_raised() -> None:
+    world = Volume(is_old=True)
+    early = world.file("early", 1)
+    world.limit_user(DEFAULT_ID, Limits(4 * UNIT))
+    late = world.file("late", 1, Cred(1001, 1001, skip_checks=True))
+    world.limit_user(DEFAULT_ID, Limits(8 * UNIT))
+    assert (world.grow(early, 9), world.grow(late, 5)) == (0, errno.EDQUOT)
+    world.serve(e.RaiseFormat(formats.NEWEST))
+    assert (world.grow(early, 10), world.grow(late, 5)) == (errno.EDQUOT, 0)
+    require_sound(world.txn)
