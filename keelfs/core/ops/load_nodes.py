@@ -115,9 +115,7 @@ class _Batch:
         # The trash entries to record: inode -> (name, cookie), or (b"", 0) for an entry that was loaded earlier and has
         # changed.
         self._trash_entries: dict[int, tuple[bytes, int]] = {}
-        self._extra_links: list[
-            tuple[Inode, int]
-        ] = []  # a file before it got a further name, and that name's directory
+        self._extra_links: list[tuple[Inode, int]] = []  # a file before it got a further name, and that name's directory
         self._depths = {0: -1}  # by inode number; 0 is the parent of the root
 
     def add(self, node: LoadedNode) -> None:

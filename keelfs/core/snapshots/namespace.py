@@ -24,7 +24,7 @@ from keelfs.core.snapshots.numbering import INO_BITS as INO_BITS
 from keelfs.core.snapshots.numbering import is_live as is_live
 from keelfs.core.snapshots.numbering import split as split
 from keelfs.core.snapshots.view import SnapshotView
-from keelfs.core.space import quotas
+from keelfs.core.space.budgets import NOTHING
 from keelfs.core.txn import ReadTxn
 
 NAME: Final = b".snapshots"
@@ -214,9 +214,9 @@ class WithSnapshots:
             return codec.with_entry_ino(value, child)
         # Drop the limits, because no quota applies inside a snapshot, neither the directory's nor an ancestor's.
         if kind == keys.TREE:
-            account = quotas.decode_contents(value)
+            account = codec.decode_account(value)
             parent = 0 if ino == view.snapshot.directory else upper | account.parent
-            return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)
+            return codec.encode_account(account._replace(parent=parent, limits=None, moved_ns=0, unnamed=NOTHING))
         return value
 
     # --- `.snapshots` ---------------------------------------------------------------------------------------------------

@@ -135,7 +135,7 @@ class Removals:
             budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
         self.unnamed.update(inode)
 
-    def reweigh_trees(self, *, has_recounted: bool) -> None:
+    def reweigh_trees(self, *, has_recounted: bool = False) -> None:
         """Call `reweigh` for each removed tree whose contents have changed.
 
         Such a change reaches the topmost account, unless it is a recount of hard links.

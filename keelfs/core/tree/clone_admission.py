@@ -5,9 +5,11 @@ checked again when it gets its name (ops/clone.py).
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from keelfs.core import codec, keys
+from keelfs.core.codec import AccountRecord
 from keelfs.core.context import load_in
 from keelfs.core.data import extents
 from keelfs.core.entry import Clone
@@ -45,19 +47,19 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     if top.ino in [number for number, _ in ancestors]:
         raise FsError(errno.EINVAL, "the clone would be inside its source")
     clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
-    cost = cost_of_copy(txn, top)
+    cost = cost_of_copy(txn, top, quotas.decode_contents)
     for _, account in ancestors:
         if not _fits(quotas.headroom(quotas.with_unnamed(account), now_ns), cost):
             amount = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
             raise FsError(errno.EDQUOT, f"the clone needs {amount}, which would exceed a quota; see `keelfs quota list`")
-    return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost))
+    return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost_of_copy(txn, top)))
 
 
-def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
-    """Return what a copy of `top` adds to the usage of each of the copy's ancestors."""
+def cost_of_copy(txn: ReadTxn, top: Inode, decode: Callable[[bytes], AccountRecord] = codec.decode_account) -> Cost:
+    """Return the cost of a copy of `top`. By default, a hard-linked file is in it once for each name and directory."""
     if not top.is_dir:
         return cost_of(top)
-    account = quotas.of_directory(txn, top.ino)
+    account = decode(txn.get(keys.tree(top.ino)) or b"")
     return Cost(account.bytes, account.files, account.dirs).plus(cost_of(top))
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from keelfs.core import codec, keys, machine, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.inode import acl, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
@@ -75,6 +76,7 @@ def check_reload(txn: DictTxn, path: bytes = b"") -> None:
     has_trash = not path  # a volume loaded from a directory's dump gets a new trash
     for target in (DictTxn(), copy_of(txn)):
         loader = Loader(target, file, "loaded")
+        loader.apply(e.RaiseFormat(formats.NEWEST))  # as a leader does before its first volume
         loader.load()
         assert quotas.of_directory(target, reads.volume_by_name(target, "loaded").root).moved_ns, "ages count from the load"
         assert list(facts(target, "loaded", has_trash=has_trash)) == expected

@@ -178,15 +178,15 @@ def test_a_file_has_at_most_65000_names() -> None:
     assert [tree.link(file, tree.root, name) for name in (b"h", b"i")] == [0, errno.EMLINK]
 
 
-@pytest.mark.parametrize(("capacity", "quota", "error"), [(5, 0, errno.ENOSPC), (0, 3, errno.EDQUOT)])
-def test_each_hard_link_counts_against_inode_limits(capacity: int, quota: int, error: int) -> None:
+@pytest.mark.parametrize(("capacity", "quota", "error"), [(5, 0, errno.ENOSPC), (0, 1, 0)])
+def test_each_hard_link_counts_against_the_capacity_and_not_against_a_quota(capacity: int, quota: int, error: int) -> None:
     tree = Tree(f'{{"capacity_inodes": {capacity}}}')
     place = tree.mkdir(tree.root, b"d")
     assert not tree.serve(e.SetQuota(tree.volume, e.QUOTA_DIRECTORY, place, Limits(inodes=quota) if quota else None)).errno
     file = tree.create(place, b"f")
     assert [tree.link(file, place, name) for name in (b"g", b"h", b"i")] == [0, 0, error]
     assert not tree.do(e.Unlink(place, b"f", ROOT)).errno
-    assert not tree.link(file, place, b"i")
+    assert not tree.link(file, place, b"j")
     tree.check()
 
 
@@ -203,7 +203,7 @@ def test_a_widely_linked_file_is_recharged_in_steps_despite_concurrent_changes()
     assert not tree.move(places[-3], b"f", places[-4], b"g")
     tree.check()
     tree.recharge(file)
-    assert tree.usage_bytes(tree.root) == 2598 * 8192
+    assert tree.usage_bytes(tree.root) == 8192
     assert not tree.allocate(file, 12288)
     tree.apply(*[Item(tree.session, 0, 0, e.Unlink(place, b"f", ROOT)) for place in places[:-1]])
     assert not tree.do(e.Unlink(places[-4], b"g", ROOT)).errno
@@ -216,8 +216,10 @@ def test_fsck_repairs_wrong_heights_and_hard_link_charges() -> None:
     file, places = tree.spread(2)
     tree.mkdir(places[0], b"d")
     tree.txn.put(keys.link(file, places[1]), codec.encode_names(1, 4096))
-    tree.txn.put(keys.backlog(places[0]), codec.encode_backlog(0, again=False))
-    tree.txn.put(keys.tree(tree.root), codec.encode_account(quotas.of_directory(tree.txn, tree.root)._replace(height=1)))
+    tree.txn.put(keys.backlog(tree.create(tree.root, b"single")), codec.encode_backlog(0, again=False))
+    tree.txn.put(
+        keys.tree(tree.root), codec.encode_account(codec.decode_account(tree.txn.get(keys.tree(tree.root)))._replace(height=1))
+    )
     planned = plan.plan(tree.txn)
     assert [violation.number for violation in planned.found] == [27, 27, 27]
     for step in steps.steps(planned.changes):

@@ -17,6 +17,7 @@ from keelfs.core import entry as e
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import FILE_SIZE_MAX, Limits
+from keelfs.core.space import accounts
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.kit.core.soundness import require_sound
@@ -125,8 +126,8 @@ class Quotas(RuleBasedStateMachine):
             for key, value in self.world.txn.scan(prefix):
                 account = codec.decode_account(value)
                 limits = account.limits or Limits()
-                size = account.bytes - limits.bytes if limits.bytes else 0
-                inodes = account.files + account.dirs - limits.inodes if limits.inodes else 0
+                size, inodes = accounts.used(account)
+                size, inodes = size - limits.bytes if limits.bytes else 0, inodes - limits.inodes if limits.inodes else 0
                 excess_by_key[key] = (max(size, 0), max(inodes, 0))
         return excess_by_key
 
