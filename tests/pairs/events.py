@@ -320,6 +320,11 @@ def start_mirror(stage: Stage, name: str, *options: object) -> Cluster:
     return mirror
 
 
+def combined(*events: Event) -> Event:
+    """Return an event that runs these without checks between them."""
+    return lambda stage: [copy for event in events for copy in event(stage)]
+
+
 EVENTS: Final[tuple[Event, ...]] = (
     compression,
     another_store,

@@ -85,14 +85,16 @@ def leases(place: Place) -> Check:
 def early_replies(place: Place) -> Check:
     """A third mount dies just after it has closed files under a lease. They are all there."""
     cluster, name = place.stage.cluster, f"doomed-{next(_DOOMED)}"
-    folder = cluster.mount(name) / place.stage.directory / place.name / "orphaned"
+    # It mounts only this place. Changes of anything else that it had cached would wait a lease period after its death.
+    folder = cluster.mount(name, url=f"{cluster.url}/{Path(place.stage.directory, place.name)}") / "orphaned"
+    session = cluster.session_of(name)
     folder.mkdir()
     contents = {str(size): os.urandom(size) for size in (100_000, 0, 100, 9000, 60_000)}
     for file, data in contents.items():
         (folder / "next").write_bytes(data)
         (folder / "next").rename(folder / file)
     cluster.kill_mount(name)
-    cluster.evict(name)  # so that nobody waits for its lease
+    cluster.keelfs("client", "evict", cluster.url, session)  # so that nobody waits for its lease
 
     def check(place: Place) -> None:
         for top in (place.here, place.there):

@@ -10,7 +10,15 @@ import pytest
 from tests.pairs.events import (
     EVENTS,
     Event,
+    backup_and_restore,
+    combined,
+    compaction_of_all,
+    compression,
     gap_in_the_backups,
+    garbage_collection,
+    killed_server,
+    mirror,
+    sync_and_back,
 )
 from tests.pairs.in_use import run_event, use_all
 from tests.pairs.place import Check, Place, Stage
@@ -28,8 +36,22 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
     return use_all(stage)
 
 
-@pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
-@pytest.mark.sampled(2)
+#: For `make test`. Checking every feature takes longer than most events, so those whose effects last share a check.
+_TOGETHER = (
+    (compression, sync_and_back),
+    (killed_server,),
+    (compaction_of_all, garbage_collection),
+    (backup_and_restore, mirror),
+)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        *(pytest.param(combined(*events), id="+".join(event.__name__ for event in events)) for events in _TOGETHER),
+        *(pytest.param(event, id=event.__name__, marks=pytest.mark.full) for event in EVENTS if (event,) not in _TOGETHER),
+    ],
+)
 def test_all_features_keep_working_after_a_cluster_event(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
     run_event(stage, event, in_use)
 

@@ -31,6 +31,7 @@ from tests.pairs.events import (
     archive_and_recall,
     backup_and_restore,
     colder_class,
+    combined,
     compaction_of_all,
     compression,
     deep_check,
@@ -62,11 +63,6 @@ from tests.pairs.place import Stage
 one_case_a_day = pytest.mark.rotating(10)
 
 
-def combined(*events: Event) -> Event:
-    """Return an event that runs these without checks between them."""
-    return lambda stage: [copy for event in events for copy in event(stage)]
-
-
 def in_groups(size: int, *events: Event) -> list[ParameterSet]:
     """Split a list of events into cases for `make test-full`, because checking every feature after each one takes seconds."""
     cases = []
@@ -80,9 +76,9 @@ def in_groups(size: int, *events: Event) -> list[ParameterSet]:
 
 
 @one_case_a_day
-@pytest.mark.parametrize("events", [pytest.param((killed_server,), id="one"), *in_groups(3, *EVENTS)])
+@pytest.mark.parametrize("events", [pytest.param((killed_server, killed_worker), id="takeover"), *in_groups(3, *EVENTS)])
 def test_all_features_survive_disruptions_on_a_mount_that_uses_a_token(home: Path, events: tuple[Event, ...]) -> None:
-    with Stage(home, "team") as confined:
+    with Stage(home, "team", takeover=killed_worker in events) as confined:
         confined.start()
         in_use = use_all(confined)
         for event in events:
@@ -91,9 +87,9 @@ def test_all_features_survive_disruptions_on_a_mount_that_uses_a_token(home: Pat
 
 
 @one_case_a_day
-@pytest.mark.parametrize("events", [pytest.param((), id="token"), *in_groups(2, *EVENTS)])
+@pytest.mark.parametrize("events", in_groups(2, *EVENTS))
 def test_all_features_survive_a_takeover_after_each_disruptive_event(home: Path, events: tuple[Event, ...]) -> None:
-    with Stage(home, "" if events else "team", takeover=True) as takeover_stage:
+    with Stage(home, takeover=True) as takeover_stage:
         takeover_stage.start()
         in_use = use_all(takeover_stage)
         run_event(takeover_stage, killed_worker, in_use)

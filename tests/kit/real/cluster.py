@@ -418,12 +418,16 @@ class Cluster:
             ]
         return sessions[0].proxy if sessions else None
 
-    def evict(self, mount: str) -> None:
-        """End the session of a mount at once."""
+    def session_of(self, mount: str) -> int:
+        """The number of a mount's session. If the mount holds leases and does not answer, this takes a lease period."""
         with self.admin(self.leader() if self.founded else "") as leader:
             sessions = leader.of_volume(VOLUME).status().sessions
         [number] = [session.session for session in sessions if f":{self.home / mount} (" in session.client]
-        self.keelfs("client", "evict", self.url, number)
+        return number
+
+    def evict(self, mount: str) -> None:
+        """End the session of a mount."""
+        self.keelfs("client", "evict", self.url, self.session_of(mount))
 
     def holder(self, path: Path) -> str | None:
         """The mount that has an exclusive lease on a directory."""
