@@ -647,6 +647,7 @@ class ServerFrame(_message.Message):
     HELD_FIELD_NUMBER: _builtins.int
     DECLINED_FIELD_NUMBER: _builtins.int
     LOGGED_FIELD_NUMBER: _builtins.int
+    OVERDUE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """On relayed streams: a changelog index whose state includes everything in this frame."""
     notice: _builtins.int
@@ -665,6 +666,8 @@ class ServerFrame(_message.Message):
     """A change gets no early reply, so its caller has to wait for the log."""
     logged: _builtins.int
     """The leader has itself logged the changes up to this number."""
+    overdue: _builtins.bool
+    """With `logged`: it did so because their batch had not come in time, and not for a reason of its own, such as a handover."""
     @_builtins.property
     def attached(self) -> Global___Attached:
         """Only in the first frame of a stream, and alone."""
@@ -697,10 +700,11 @@ class ServerFrame(_message.Message):
         held: _builtins.int = ...,
         declined: _builtins.bool = ...,
         logged: _builtins.int = ...,
+        overdue: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "declined", b"declined", "end", b"end", "held", b"held", "holds_nothing", b"holds_nothing", "index", b"index", "logged", b"logged", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "position", b"position", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "declined", b"declined", "end", b"end", "held", b"held", "holds_nothing", b"holds_nothing", "index", b"index", "logged", b"logged", "notice", b"notice", "notifications", b"notifications", "now_ns", b"now_ns", "overdue", b"overdue", "position", b"position", "renewed", b"renewed", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
