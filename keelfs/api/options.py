@@ -137,7 +137,7 @@ def _access(url: VolumeUrl, settings: Settings, options: Options) -> ConnectionS
         if has_tls_options
         else settings.tls_files(url.addresses)
     )
-    token = TokenSource.of_file(Path(settings.token_file)) if "token_file" in options else settings.token()
+    token = TokenSource.of_file(Path(options["token_file"])) if "token_file" in options else settings.token()
     if files is not None and token is not None:
         files = ClientTlsFiles(files.ca)
     return ConnectionSecurity(None if files is None else files.context(), settings.insecure, token)

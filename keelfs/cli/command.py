@@ -6,6 +6,7 @@ title in `--help`. A command takes one as a parameter, `cache: Group[CacheOption
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable
 from contextlib import ExitStack
@@ -18,6 +19,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.spelling import require_spelled_variables
 from keelfs.cli import metavars
 
 _T = TypeVar("_T")
@@ -84,6 +86,11 @@ class Command(TyperCommand):
         def pop_group(kind: Any) -> Any:
             return self._builders[kind](**{field.name: ctx.params.pop(field.name) for field in fields(kind)})
 
+        try:
+            require_spelled_variables(os.environ)
+        except ClientError as error:
+            error.exit_code = self.usage_code
+            raise
         if self.setting_options:
             from keelfs.config.settings import override  # slow to import
 

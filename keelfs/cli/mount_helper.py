@@ -30,6 +30,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
 from keelfs.base.patience import call_with_retries
 from keelfs.base.quantity import parse_duration
+from keelfs.base.spelling import meant, require_spelled_variables
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES, mount_in_background
 from keelfs.config.standard_options import effective_options
 from keelfs.fuseclient.kernel.mount import SELINUX_OPTIONS
@@ -37,6 +38,12 @@ from keelfs.fuseclient.mount import OPTIONS as KERNELS
 
 CREDENTIALS: Final = "credentials"
 RETRY: Final = "retry"
+#: The options that protect something. Not even -s ignores a near miss of one.
+_PROTECTIVE: Final = (
+    *(CREDENTIALS, "tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "squash", "anon_uid", "anon_gid"),
+    *("no_user_commands", "nosuid", "nodev", "noexec"),
+)
+_MEANT: Final = {"read_only": "ro", "root_squash": "squash=root", "all_squash": "squash=all"}
 
 
 class Translation(NamedTuple):
@@ -74,6 +81,8 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
     retry_s = math.inf if {"_netdev", "nofail"} & {*options.split(",")} else 0.0
     for option in effective_options(options, sloppy=sloppy):
         name, has_value, value = option.partition("=")
+        if name in (*SETTINGS, CREDENTIALS) and not value and (name in _PROTECTIVE or not (has_value or sloppy)):
+            raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)
         if name == CREDENTIALS:
             credentials = value
         elif name == RETRY:
@@ -84,8 +93,9 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
             arguments.append(f"--{option.replace('_', '-')}")
         elif option in KERNELS or option.startswith(SELINUX_OPTIONS):
             kernel_options.append(option)
-        elif name in SETTINGS and not sloppy:
-            raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)
+        elif right := meant(name, (*_PROTECTIVE, *_MEANT)):
+            reason = f"there is no mount option {name + has_value!r}; did you mean {_MEANT.get(right, right)}?"
+            raise ClientError(reason, exit_code=ExitCode.USAGE)
         elif not sloppy:
             valid_names = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, RETRY, *KERNELS)))
             raise ClientError(f"there is no mount option {name!r}; the options are {valid_names}", exit_code=ExitCode.USAGE)
@@ -106,6 +116,7 @@ def run(words: Sequence[str]) -> None:
     if translation.credentials:
         os.environ.update(read_credentials(Path(translation.credentials)))
         os.environ[CREDENTIALS_VARIABLE] = os.path.abspath(translation.credentials)
+    require_spelled_variables(os.environ)
     if args.fake:
         return
     attempt = partial(

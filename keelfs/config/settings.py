@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_large_size
+from keelfs.base.spelling import require_spelled_variables
 from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
@@ -76,7 +77,7 @@ class Settings:
     tls_cert: str = ""
     tls_key: str = ""
     insecure: bool = False  # allow unencrypted connections to other machines
-    token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
+    token_file: str | None = None  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
     # A command that prints the key. For `key_file` and `key_command`, None means no key, and "" is an error.
     key_command: str | None = None
@@ -125,7 +126,8 @@ class Settings:
         for its user, and last the configuration file.
         """
         configured = ClientTlsFiles.from_options(self.tls_ca, self.tls_cert, self.tls_key)
-        if any(name in _overrides or os.environ.get(_variable(name)) for name in ("tls_ca", "tls_cert", "tls_key")):
+        # An empty variable counts too: the recorded certificate is an administrator's.
+        if any(name in _overrides or _variable(name) in os.environ for name in ("tls_ca", "tls_cert", "tls_key")):
             return configured
         return own_certificates.remembered(map(str, servers)) or configured
 
@@ -139,18 +141,20 @@ class Settings:
     def token(self) -> TokenSource | None:
         """Return the token for the client port, or None. Raises ClientError.
 
-        An empty variable is an error, because a failed `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more
+        An empty setting is an error, because a failed `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more
         rights.
         """
         if "token" in _overrides:
             return TokenSource(_overrides["token"])
         if TOKEN_VARIABLE in os.environ and "token_file" not in _overrides:
             return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE), is_variable=True)
+        if self.token_file == "":
+            raise _empty("token_file")
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
 
     def has_token(self) -> bool:
         """Return whether a token is configured, without reading any file."""
-        return bool(self.token_file) or "token" in _overrides or TOKEN_VARIABLE in os.environ
+        return self.token_file is not None or "token" in _overrides or TOKEN_VARIABLE in os.environ
 
     def key_source(self) -> KeySource | None:
         """Return the source of an encrypted volume's key, or None. If there is one, disable core dumps.
@@ -162,8 +166,7 @@ class Settings:
         elif self.key_file or self.key_command:
             source = KeySource(os.path.abspath(self.key_file) if self.key_file else "", self.key_command or "")
         elif empty := [name for name in ("key_command", "key_file") if getattr(self, name) is not None]:
-            reason = f"{_variable(empty[0])}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
-            raise ClientError(reason, exit_code=ExitCode.USAGE)
+            raise _empty(empty[0])
         else:
             return None
         forbid_core_dumps()
@@ -179,12 +182,10 @@ _SWITCH: Final = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True) | dic
 def read_settings() -> Settings:
     """Read the current settings. Raises ClientError if the file or a variable is invalid."""
     raw_settings: dict[str, tuple[object, object]] = {}  # (value, origin) by name
-    names = {_variable(name): name for name in DEFAULTS}
+    require_spelled_variables(os.environ)
     if (path := config_file()) is not None:
         raw_settings |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
-    raw_settings |= {
-        names[variable.upper()]: (os.environ[variable], variable) for variable in os.environ if variable.upper() in names
-    }
+    raw_settings |= {name: (os.environ[variable], variable) for name in DEFAULTS if (variable := _variable(name)) in os.environ}
     raw_settings |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
     values = {name: _checked(name, *value_and_origin) for name, value_and_origin in raw_settings.items()}
     # Make the paths absolute, because a mount changes its working directory.
@@ -198,6 +199,11 @@ settings: Final = lru_cache(maxsize=1)(read_settings)
 
 def _variable(name: str) -> str:
     return f"KEELFS_{name.upper()}"
+
+
+def _empty(name: str) -> ClientError:
+    reason = f"{_variable(name)}, or {name} in the configuration file, is empty; give it a value, or remove it"
+    return ClientError(reason, exit_code=ExitCode.USAGE)
 
 
 def _read_file(path: Path) -> dict[str, Any]:

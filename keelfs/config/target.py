@@ -184,7 +184,7 @@ def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
         return False
     site = _settings_at(mount)
     if takes_token and site.has_token():
-        return not _is_forbidden(site.token_file)
+        return not _is_forbidden(site.token_file or "")
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
         return files.key is not None and not _is_forbidden(files.key)
     with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts

@@ -17,6 +17,7 @@ from cryptography import x509
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.libc import memfd_create
+from keelfs.base.spelling import meant
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.core.access.grant import Grant, Mode, Role
@@ -65,6 +66,9 @@ class Secret:
             raise _secret_error(
                 "is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume"
             )
+        # Without its key, a new volume would not be encrypted.
+        if misspelled := [name for name in secrets if name != VOLUME_KEY and meant(name, (VOLUME_KEY, "key", "key_file"))]:
+            raise _secret_error(f"has the unknown key {misspelled[0]!r}; did you mean {VOLUME_KEY}? Rename or remove it")
         needed = ("servers",) if secrets.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
         if missing := [key for key in needed if not secrets.get(key)]:
             raise _secret_error(f"lacks {', '.join(missing)}; add the missing keys")

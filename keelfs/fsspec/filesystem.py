@@ -30,6 +30,7 @@ from keelfs.api.parallel import for_each
 from keelfs.api.paths import PathResolver, umask
 from keelfs.api.protection import Origin, Protector
 from keelfs.api.runner import runner
+from keelfs.base.spelling import meant
 from keelfs.client.volume_url import SCHEME
 from keelfs.fsspec import patterns
 from keelfs.fsspec.files import BlockReader, DeferredWriter, KeelReader, UnnamedFile
@@ -56,7 +57,7 @@ _TYPES: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: 
 _MISSING: Final = (FileNotFoundError, NotADirectoryError)
 _SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typo
 #: Options of other file systems. If they were ignored, the program would run with different rights than it asked for.
-_CREDENTIALS: Final = ("token", "key", "secret")
+_CREDENTIALS: Final = ("token", "key", "secret", "encryption_key")
 _BLOCKCACHE_OMITS_SIZE: Final = tuple(map(int, fsspec_version.split(".")[:2])) < (2025, 5)
 
 # A forked child has no thread for the inherited event loop, so its first call would hang. Newer releases of fsspec drop that
@@ -86,8 +87,9 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         for name in options.keys() - option_names:
             if name in _CREDENTIALS and options[name]:
                 raise ValueError(f"keel:// has no option {name!r}; use token_file, key_file, or the environment for the store")
-            if suggestions := difflib.get_close_matches(name, option_names, 1, _SIMILAR):
-                raise ValueError(f"keel:// has no option {name!r}; did you mean {suggestions[0]}?")
+            similar = difflib.get_close_matches(name, option_names, 1, _SIMILAR)
+            if right := similar[0] if similar else meant(name, option_names):
+                raise ValueError(f"keel:// has no option {name!r}; did you mean {right}?")
         self._volumes = volumes_for(cast("Options", {name: options[name] for name in options.keys() & option_names}))
 
     @property

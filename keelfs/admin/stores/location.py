@@ -4,15 +4,28 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from typing import Final
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mount_holding
 from keelfs.objects.stores import is_local
 
+_PROTECTIVE: Final = ("endpoint", "sse", "kms_key", "encryption_scope")
 
-def require_no_mount(store: str) -> None:
+
+def require_usable(store: str) -> None:
+    """Check the URL that a user gives for a new store. Raises ClientError."""
+    # An unset shell variable must not switch encryption off, or send the data to another provider.
+    options = parse_qsl(urlsplit(store).query, keep_blank_values=True)
+    if empty := [name for name, value in options if not value and name in _PROTECTIVE]:
+        reason = f"the option {empty[0]} of the store's URL is empty; give it a value, or leave it out"
+        raise ClientError(reason, exit_code=ExitCode.USAGE)
+    _require_no_mount(store)
+
+
+def _require_no_mount(store: str) -> None:
     """Refuse a directory on a KeelFS mount. A volume whose data is on its own mount would wait for itself forever, and so would
     two volumes that store each other's data. Raises ClientError."""
     if not is_local(store):

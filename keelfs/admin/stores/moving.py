@@ -28,7 +28,7 @@ from itertools import count, islice
 from typing import Final
 
 from keelfs.admin.stores import backup_setup, mirror_store, store_owner
-from keelfs.admin.stores.location import require_no_mount
+from keelfs.admin.stores.location import require_usable
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin.stores.store_owner import Sameness
 from keelfs.base.console import command
@@ -87,7 +87,7 @@ def move(
 
 def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None], *, force: bool) -> None:
     """Make the volume write to the store at `url`. If that is not its current store, an old store remains as `far_store`."""
-    require_no_mount(url)
+    require_usable(url)
     if make_store(url):
         say(f"created {url}")
     with closing(open_store(url)) as store:

@@ -14,7 +14,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from keelfs.admin.stores import backup_setup, mirror_store, store_owner
-from keelfs.admin.stores.location import require_no_mount
+from keelfs.admin.stores.location import require_usable
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.config.settings import settings as site_settings
@@ -44,7 +44,7 @@ def check_store(store: str, name: str) -> bool:
 
     Returns False if it already has objects of a volume called `name`. Raises ClientError.
     """
-    require_no_mount(store)
+    require_usable(store)
     with store_errors():
         if make_store(store):
             say(f"created {store}")

@@ -101,7 +101,7 @@ def setup(
 ) -> None:
     """Choose the store of a cluster's backups, and save their recovery key. `keelfs format` does this for a first volume."""
     from keelfs.admin.stores import backup_setup
-    from keelfs.admin.stores.location import require_no_mount
+    from keelfs.admin.stores.location import require_usable
     from keelfs.objects import policies
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import make_store
@@ -113,7 +113,7 @@ def setup(
         if not (off or store or old_settings.store):
             raise ClientError("this cluster makes no backups; give their store with --store", exit_code=ExitCode.USAGE)
         if store:
-            require_no_mount(store)
+            require_usable(store)
             policies.require(store, (), say, unknown=False)
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
