@@ -45,7 +45,7 @@ class Site:
         (home / "objects").mkdir(exist_ok=True)
         log = home / "gateway.log"
         (home / "keys").touch(0o600)
-        (home / "keys").write_text(f'[bench]\nsecret = "{_SECRET}"\nbucket = "all"\n')
+        (home / "keys").write_text(f'[bench]\nsecret = "{_SECRET}"\nbucket = "all"\nuser = "0:0"\n')
         keelfs = ["env", f"KEELFS_CACHE_DIR={home}/cache", sys.executable, "-m", "keelfs"]
         options = [f"--keys={home}/keys", f"--listen=127.0.0.1:{self._port}"]
         gateway = spawn([*keelfs, "gateway", "s3", f"keel://{node.address}/{join.VOLUME}", *options], log)

@@ -89,7 +89,7 @@ class AccessLog:
         self._thread.join(_CLOSE_S)
 
     def _open(self) -> int:
-        return os.dup(1) if self._path == STDOUT else os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640)
+        return os.dup(1) if self._path == STDOUT else os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
     def _work(self) -> None:
         is_last = False

@@ -15,6 +15,8 @@ from keelfs.base.exit_codes import ExitCode
 
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{3,128}")
+_USER: Final = re.compile(r"(\d{1,10}):(\d{1,10})", re.ASCII)
+_ID_MAX: Final = 2**32 - 2
 _FILES: Final = ("tls_cert", "tls_key", "token_file")
 
 
@@ -29,6 +31,13 @@ class AccessKey:
     tls_cert: str = ""
     tls_key: str = ""
     token_file: str = ""
+    user: str = ""  # UID:GID, unless the grant names one
+
+    @property
+    def ids(self) -> tuple[int, int] | None:
+        """The user and the group in `user`, if it is valid."""
+        match = _USER.fullmatch(self.user)
+        return (int(match[1]), int(match[2])) if match and max(map(int, match.groups())) <= _ID_MAX else None
 
 
 _SETTINGS: Final = [key_field.name for key_field in fields(AccessKey)][1:]
@@ -67,7 +76,10 @@ def _key(path: Path, name: str, table: object) -> AccessKey:
     files = {
         setting: str(path.absolute().parent / os.path.expanduser(table[setting])) for setting in _FILES if setting in table
     }
-    return AccessKey(name, **(table | files))
+    key = AccessKey(name, **(table | files))
+    if key.user and key.ids is None:
+        raise _key_file_error(path, f'the user of [{name}] must be two numbers, such as "2000:2000"')
+    return key
 
 
 def _key_file_error(path: Path, reason: str) -> ClientError:

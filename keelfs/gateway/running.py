@@ -74,9 +74,15 @@ async def _connect(client_config: Config, key: AccessKey, stack: contextlib.Asyn
         )
     except FsError as error:
         raise ClientError(f"cannot start the client of {client_config.url}: {error}") from error
-    stack.enter_context(contextlib.suppress(FsError))  # a failed close loses only unnamed files
-    stack.push_async_callback(client.close)
-    return Tree(client)
+    async with contextlib.AsyncExitStack() as closing:
+        closing.enter_context(contextlib.suppress(FsError))  # a failed close loses only unnamed files
+        closing.push_async_callback(client.close)
+        try:
+            tree = Tree(client, key.ids)
+        except FsError as error:
+            raise ClientError(str(error), exit_code=ExitCode.DENIED) from error
+        stack.push_async_exit(closing.pop_all())
+    return tree
 
 
 def _assemble(protocol: str, keys: Path, client_config: Config) -> tuple[ASGIApp, Tenants[Any]]:

@@ -31,7 +31,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
 from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
-from keelfs.client.operations import FIXED_FL, DirItem, LockRange
+from keelfs.client.operations import FIXED_FL, Caller, DirItem, LockRange
 from keelfs.core.inode.protection import UMASK, names_of
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     from keelfs.api.client import Client
     from keelfs.client.junctions.routing import Junctions
-    from keelfs.client.operations import Caller
     from keelfs.client.session.meta_client import MetaClient
 
 #: The names from the key's directory down to a file.
@@ -128,11 +127,23 @@ class GatewayFile(FileHandle):
 
 
 class Tree:
-    def __init__(self, client: Client) -> None:
-        self._client, self._meta, self._files = client, client.meta, client.files
+    def __init__(self, client: Client, ids: tuple[int, int] | None = None) -> None:
+        """`ids` are the user and the group that the access key names. Raises FsError, as `_resolver` does."""
+        self._client, self._meta, self._files, self._ids = client, client.meta, client.files, ids
         self._terms = client.meta.terms
-        self._paths = PathResolver(client)
+        self._paths = self._resolver()
         self._name_locks: weakref.WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = weakref.WeakValueDictionary()
+
+    def _resolver(self) -> PathResolver:
+        """Act as the grant's user, else as the key's, else as the gateway's. Raises EACCES if only the last would be root."""
+        caller = self._client.caller()
+        if not self._meta.terms.squash:
+            if self._ids is not None:
+                caller = Caller(*self._ids, 0, True, self._ids[1:])
+            elif caller.uid == 0:
+                advice = 'give its grant --as UID:GID, or give the key `user = "UID:GID"`; "0:0" is root'
+                raise FsError(errno.EACCES, f"the access key names no user, and the gateway runs as root; {advice}")
+        return PathResolver(self._client, caller)
 
     @property
     def _caller(self) -> Caller:
@@ -171,7 +182,7 @@ class Tree:
         """
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
-            self._terms, self._paths = self._meta.terms, PathResolver(self._client)
+            self._terms, self._paths = self._meta.terms, self._resolver()
         chain = [await result_of(self._files.attributes.getattr(self._meta.root, None))]
         for name in names:
             if not is_directory(chain[-1]) or (child := await self.child(chain[-1], name)) is None:

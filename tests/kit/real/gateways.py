@@ -40,7 +40,8 @@ class Keys:
         self.tables: dict[str, dict[str, str]] = {}
 
     def add(self, name: str, **settings: object) -> None:
-        self.tables[name] = {"secret": SECRET, **{key: str(value) for key, value in settings.items()}}
+        own = {"secret": SECRET, "user": None if os.geteuid() else "0:0"}
+        self.tables[name] = {key: str(value) for key, value in (own | settings).items() if value is not None}
         self.write()
 
     def write(self) -> None:

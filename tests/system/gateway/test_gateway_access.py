@@ -74,6 +74,23 @@ def test_a_key_acts_as_the_user_of_its_grant_until_the_grant_is_revoked(
     assert status(gateway, "team") == 200
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="the gateway must run as root")
+def test_no_key_acts_as_root_unless_it_says_so(gateway: Gateway, keys: Keys, folder: Path, bucket: str) -> None:
+    folder.chmod(0o777)
+    (folder / "private").touch(0o600)
+    keys.add("silent", directory=f"team/{bucket}", bucket="mine", user=None)
+    keys.grant("squashed", f"team/{bucket}", "--as", "2001:2001", bucket="mine", user=None)
+    keys.add("named", directory=f"team/{bucket}", bucket="mine", user="2000:3000")
+    client_of(gateway, "named").put_object(Bucket="mine", Key="new", Body=b"data")
+    assert ((folder / "new").stat().st_uid, (folder / "new").stat().st_gid) == (2000, 3000)
+    assert [status(gateway, key, "/mine/private") for key in ("named", "silent", "squashed")] == [403] * 3
+    assert (status(gateway, "silent"), status(gateway, "squashed")) == (403, 200)
+    assert "names no user" in gateway.process.log.read_text()
+    keys.cluster.keelfs("grant", "add", "squashed", f"{keys.cluster.url}/team/{bucket}", "--replace")
+    wait_for(lambda: status(gateway, "squashed", "/mine/new") == 403, "the new grant", every_s=0.05)
+    assert status(gateway, "squashed", "/mine/private") == 403
+
+
 def test_the_gateway_reloads_its_key_file_unless_it_is_invalid(gateway: Gateway, keys: Keys, bucket: str) -> None:
     for name in ("rotated", "removed"):
         keys.add(name, **keys.tables["team"])
