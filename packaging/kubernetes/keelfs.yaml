@@ -40,6 +40,44 @@ metadata:
 value: 999999999
 preemptionPolicy: Never
 ---
+# Source: keelfs/templates/network.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: keelfs
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: network
+    app.kubernetes.io/instance: keelfs
+spec:
+  podSelector: {"matchLabels":{"app.kubernetes.io/name":"keelfs"}}
+  policyTypes: [Ingress]
+  ingress:
+    - {"ports":[{"port":"metrics"}]}
+    - {"from":[{"podSelector":{}},{"namespaceSelector":{"matchLabels":{"keelfs.io/client":"true"}}}],"ports":[{"port":"client"},{"port":"admin"}]}
+    - {"from":[{"podSelector":{"matchLabels":{"app.kubernetes.io/component":"meta","app.kubernetes.io/name":"keelfs"}}}],"ports":[{"port":"peer"}]}
+    - {"ports":[{"port":"webhook"}]}
+    - {"ports":[{"port":"gateway"},{"port":"dashboard"}]}
+---
+# Source: keelfs/templates/network.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: keelfs-mount
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: network
+    app.kubernetes.io/instance: keelfs
+spec:
+  podSelector: {"matchExpressions":[{"key":"keelfs.io/mount","operator":"Exists"}]}
+  policyTypes: [Ingress]
+  ingress:
+    - {"ports":[{"port":"metrics"}]}
+    - {"from":[{"podSelector":{}},{"namespaceSelector":{"matchLabels":{"keelfs.io/client":"true"}}}]}
+
+---
 # Source: keelfs/templates/node.yaml
 # Outside kube-system, GKE admits critical pods only if a quota covers them. Elsewhere it has no effect.
 apiVersion: v1

@@ -6,15 +6,19 @@ import functools
 import json
 import re
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from cryptography import x509
+from cryptography.x509.verification import PolicyBuilder, Store
 
 from keelfs import __version__
 from keelfs.cli.commands.csi.meta import _parse_site, _read_backup_values
 from keelfs.core.naming import VOLUME_NAME
+from keelfs.csi.meta import issuing
 from keelfs.csi.meta.backups import BackupValues
 from keelfs.csi.meta.sites import MirrorValues, SiteValues
 from keelfs.csi.node.settings import PluginSettings
@@ -139,7 +143,6 @@ def test_azure_workload_identity_labels_the_pods_that_use_the_store() -> None:
         ("meta.replica=3", "replica"),
         ("mount.nodeSelector.pool=gpu", "/mount/nodeSelector"),
         ("mount.metrics=true,pods.hostNetwork=true", "the same port for metrics"),
-        ("networkPolicy.enabled=true,node.hostNetwork=true", "add the nodes' addresses"),
         ("pods.volumes[0].name=share,pods.volumes[0].nfs.path=/", "a volume of the type nfs"),
         ("certificates.clients={admin}", "/certificates/clients"),
         ("site.hosts={a,b}", "site.hosts needs 3 entries"),
@@ -149,8 +152,8 @@ def test_azure_workload_identity_labels_the_pods_that_use_the_store() -> None:
         ("site.hosts={a,b,c},site.mirrorName=keelfs-meta", "/site/mirrorName"),
         ("site.hosts={a,b,c},site.mirrors.west.hosts={c}", "name the same host"),
         ("site.hosts={a,b,c},site.mirrors.west.hosts={d},site.mirrorName=west", "cannot be its own mirror"),
-        ("site.hosts={a,b,c},networkPolicy.enabled=true", "keep other sites from"),
         ("site.hosts={a,b,c},meta.enabled=false", "set meta.enabled"),
+        ("meta.enabled=false,gateway.protocols={webdav}", "set gateway.httpsSecret"),
         ("storageClass.isDefault=true", "cannot keep its metadata on KeelFS"),
         ("meta.storage.className=keelfs", "cannot keep its metadata on KeelFS"),
     ],
@@ -305,6 +308,36 @@ def test_the_common_node_selector_and_affinity_skip_the_node_plugin() -> None:
     node, controller = (pods()[component]["spec"] for component in ("node", "controller"))
     assert (controller["nodeSelector"], "affinity" in controller) == ({"pool": "system"}, True)
     assert (node["nodeSelector"], "affinity" in node) == ({"kubernetes.io/os": "linux"}, False)
+
+
+def test_network_policies_are_on_and_admit_the_clients_that_no_selector_matches() -> None:
+    def peers(port: str, *settings: str) -> list[dict[str, Any]] | None:
+        rules = objects(*settings)["NetworkPolicy", "keelfs"]["spec"]["ingress"]
+        return next(rule for rule in rules if {"port": port} in rule["ports"]).get("from")
+
+    assert peers("client") == [{"podSelector": {}}, {"namespaceSelector": {"matchLabels": {"keelfs.io/client": "true"}}}]
+    for setting in ("site.hosts={a,b,c}", "node.hostNetwork=true"):
+        assert (peers("client", setting), len(peers("peer", setting))) == (None, 1)
+        assert {"ipBlock": {"cidr": "10.0.0.0/8"}} in peers(
+            "client", setting, "networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8"
+        )
+
+
+def test_no_password_crosses_the_network_in_clear_by_default() -> None:
+    chart = objects("gateway.protocols={webdav}", "dashboard.enabled=true")
+    webdav, dashboard = (chart["Deployment", f"keelfs-{name}"]["spec"]["template"]["spec"] for name in ("webdav", "dashboard"))
+    assert {"--plain-http", "--https-cert=/https/tls.crt"} & {*webdav["containers"][0]["args"]} == {
+        "--https-cert=/https/tls.crt"
+    }
+    assert [port["port"] for port in chart["Service", "keelfs-webdav"]["spec"]["ports"]] == [443]
+    secret = next(volume["secret"]["secretName"] for volume in webdav["volumes"] if volume["name"] == "https")
+    (job,) = (manifest for (kind, name), manifest in chart.items() if kind == "Job" and name.startswith("keelfs-setup"))
+    assert (secret, "--webdav" in job["spec"]["template"]["spec"]["containers"][0]["args"]) == (issuing.WEBDAV, True)
+    files = issuing.for_webdav("keelfs", time.time())
+    store = Store([x509.load_pem_x509_certificate(files["ca.crt"].encode())])
+    verifier = PolicyBuilder().store(store).build_server_verifier(x509.DNSName("keelfs-webdav.keelfs"))
+    assert verifier.verify(x509.load_pem_x509_certificate(files["tls.crt"].encode()), [])
+    assert not [word for word in dashboard["containers"][0]["args"] if word.startswith("--listen")]  # so only on loopback
 
 
 def test_every_component_has_probes_and_its_own_ports() -> None:

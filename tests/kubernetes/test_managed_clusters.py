@@ -24,15 +24,18 @@ print(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(sys.argv
 """
 #: Puts an object over S3 and another over WebDAV, and gets each over the other protocol.
 _PUT_AND_GET = """
-import sys, botocore.config, botocore.session, requests
+import base64, os, sys, botocore.config, botocore.session, requests
 config = botocore.config.Config(proxies={}, s3={"addressing_style": "path"})
 keys = {"aws_access_key_id": "analytics", "aws_secret_access_key": sys.argv[1]}
 session = botocore.session.Session()
 s3 = session.create_client("s3", "us-east-1", endpoint_url="http://keelfs-s3.keelfs.svc", config=config, **keys)
-dav, login = "http://keelfs-webdav.keelfs.svc", ("analytics", sys.argv[1])
+dav, login = "https://keelfs-webdav.keelfs.svc", ("analytics", sys.argv[1])
+web = requests.Session()
+web.auth, web.trust_env, web.verify = login, False, f"/proc/self/fd/{(ca := os.memfd_create('ca'))}"
+os.write(ca, base64.b64decode(sys.argv[2]))
 s3.put_object(Bucket="analytics", Key="a", Body=b"over S3")
-requests.put(f"{dav}/b", b"over WebDAV", auth=login).raise_for_status()
-print(requests.get(f"{dav}/a", auth=login).text, s3.get_object(Bucket="analytics", Key="b")["Body"].read().decode(), sep=", ")
+web.put(f"{dav}/b", b"over WebDAV").raise_for_status()
+print(web.get(f"{dav}/a").text, s3.get_object(Bucket="analytics", Key="b")["Body"].read().decode(), sep=", ")
 """
 
 
@@ -75,7 +78,8 @@ def _object(kind: str, name: str, **fields: object) -> dict[str, object]:
 
 
 def test_the_gateways_serve_a_put_and_a_get(managed: Release) -> None:
-    process = managed.namespace.exec("keelfs-meta-0", "python3", "-c", _PUT_AND_GET, _SECRET)
+    authority = managed.namespace.get("secret", "keelfs-webdav-https")["data"]["ca.crt"]
+    process = managed.namespace.exec("keelfs-meta-0", "python3", "-c", _PUT_AND_GET, _SECRET, authority)
     assert process.stdout == "over S3, over WebDAV\n"
 
 

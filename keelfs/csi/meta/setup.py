@@ -51,6 +51,8 @@ async def set_up(
     operator: str,
     groups: int = 1,
     site: sites.SiteValues | None = None,
+    *,
+    webdav: bool = False,
 ) -> None:
     """Set up a cluster. If `volume` is empty, set up only its Secrets and its record.
 
@@ -60,6 +62,8 @@ async def set_up(
     try:
         spec = issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days, site or sites.SiteValues())
         secrets = await write_secrets(kubernetes, spec)
+        if webdav and await kubernetes.get(api.SECRET, issuing.WEBDAV, spec.namespace) is None:
+            await _create_secret(kubernetes, issuing.WEBDAV, spec.namespace, issuing.for_webdav(spec.namespace, time.time()))
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
         is_new = await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None
@@ -130,12 +134,19 @@ def _wanted_grants(spec: issuing.WantedSecrets, volume: str, operator: str) -> I
 
 
 def _add_grants(cluster: AdminClient, status: changelog_pb2.MirrorStatusReply, wanted: Iterable[Grant]) -> None:
-    """Add the missing grants at the owner. An existing grant for the same volume stays: it may be narrower on purpose."""
+    """Add the missing grants at the owner. An existing grant for the same volume stays: it may be narrower on purpose.
+
+    If the volume was created anew, the driver's grant for it is renewed with the same terms.
+    """
     owner_admins = status.source if status.is_mirror else status.replaced_by
     with closing(cluster.elsewhere(owner_admins.split(",") if owner_admins else cluster.addresses)) as owner:
         for grant in wanted:
-            if not any(grants.decode(encoded).volume == grant.volume for encoded in cluster.grants(grant.name).grants_json):
+            listed = cluster.grants(grant.name)
+            if not any(grants.decode(encoded).volume == grant.volume for encoded in listed.grants_json):
                 owner.add_grant(grants.encode(grant))
+            for encoded in listed.gone_json:
+                if grants.decode(encoded).subject == grant.subject and not status.is_mirror:
+                    owner.add_grant(encoded)
 
 
 async def write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> issuing.Secrets:
@@ -147,15 +158,18 @@ async def write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> iss
     except CertificateError as error:
         raise ClientError(f"cannot issue certificates with the Secret {issuing.CA}: {error}") from error
     for name, values in issued.items():
-        data = {"data": secret.encoded(values)}
         if name not in existing:
-            metadata = {"name": name, "namespace": spec.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
-            await kubernetes.create(api.SECRET, {"metadata": metadata} | data)
-            say(f"created the Secret {name}")
+            await _create_secret(kubernetes, name, spec.namespace, values)
         elif values != existing[name]:
-            await kubernetes.replace(api.SECRET, objects[name] | data)
+            await kubernetes.replace(api.SECRET, objects[name] | {"data": secret.encoded(values)})
             say(f"updated the Secret {name}")
     return issued
+
+
+async def _create_secret(kubernetes: api.Api, name: str, namespace: str, values: dict[str, str]) -> None:
+    metadata = {"name": name, "namespace": namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
+    await kubernetes.create(api.SECRET, {"metadata": metadata, "data": secret.encoded(values)})
+    say(f"created the Secret {name}")
 
 
 def _cluster_id(cluster: AdminClient) -> str:

@@ -89,7 +89,7 @@ gateway:
   protocols: []  # s3, webdav
   secret: keelfs-gateway  # with keys.toml
   clients: []  # identities of its access keys; their certificates are in /clients/NAME
-  httpsSecret: ""  # a TLS Secret; empty: plain HTTP
+  httpsSecret: ""  # a TLS Secret; empty: plain HTTP for S3, and a certificate that the chart makes for WebDAV
   extraArgs: []  # more options of `keelfs gateway`
   resources:
     requests: {cpu: 100m, memory: 512Mi}
@@ -103,8 +103,8 @@ podMonitor:
 
 # Who may connect to the pods. Each list has peers, as in a NetworkPolicy's `from`.
 networkPolicy:
-  enabled: false
-  clients: []  # access to the metadata servers, besides this namespace and the pods with sidecars
+  enabled: true
+  clients: []  # access to the metadata servers, besides this namespace, those with the label keelfs.io/client=true, and sidecars
   monitoring: []  # access to the metrics; empty: unrestricted
   apiServer: []  # access to the webhook; empty: unrestricted
   users: []  # access to the gateways and the dashboard; empty: unrestricted

@@ -13,7 +13,15 @@ metadata: {{- include "keelfs.metadata" (list $ .) | nindent 2 }}
 spec:
   selector: {{- include "keelfs.selector" (list $ .) | nindent 4 }}
   ports:
-    - {{ empty $.Values.gateway.httpsSecret | ternary "{name: http, port: 80" "{name: https, port: 443" }}, targetPort: gateway}
+    - {{ include "keelfs.httpsSecret" (list $ .) | empty | ternary "{name: http, port: 80" "{name: https, port: 443" }}, targetPort: gateway}
+{{- end }}
+{{- if and (has "webdav" $protocols) (not .Values.gateway.httpsSecret) (not .Values.meta.enabled) }}
+{{- fail "WebDAV sends passwords, and without meta.enabled the chart issues no certificates: set gateway.httpsSecret" }}
+{{- end }}
+
+{{/* Takes (list . "PROTOCOL"). WebDAV always needs a certificate: its clients send their password. Those of S3 only sign. */}}
+{{- define "keelfs.httpsSecret" }}
+{{- (first .).Values.gateway.httpsSecret | default (eq (index . 1) "webdav" | ternary "keelfs-webdav-https" "") }}
 {{- end }}
 
 {{- define "keelfs.s3" }}{{ include "keelfs.gateway" (list . "s3" 7440) }}{{ end }}
@@ -23,6 +31,7 @@ spec:
 {{- define "keelfs.gateway" }}
 {{- $ := first . }}
 {{- $gateway := $.Values.gateway }}
+{{- $https := include "keelfs.httpsSecret" . }}
 apiVersion: apps/v1
 kind: Deployment
 spec:
@@ -40,7 +49,7 @@ spec:
             - keel://$(SERVERS)/{{ $.Values.volume.name }}
             - --keys=/keys/keys.toml
             - --listen=0.0.0.0:{{ last . }}
-            {{- if $gateway.httpsSecret }}
+            {{- if $https }}
             - --https-cert=/https/tls.crt
             - --https-key=/https/tls.key
             {{- else }}
@@ -60,7 +69,7 @@ spec:
           ports:
             - {name: gateway, containerPort: {{ last . }}}
           readinessProbe:
-            httpGet: {path: /.keelfs/health, port: gateway, scheme: {{ empty $gateway.httpsSecret | ternary "HTTP" "HTTPS" }}}
+            httpGet: {path: /.keelfs/health, port: gateway, scheme: {{ empty $https | ternary "HTTP" "HTTPS" }}}
             periodSeconds: 2
             timeoutSeconds: 10
           resources: {{ toJson $gateway.resources }}
@@ -71,7 +80,7 @@ spec:
             {{- range $gateway.clients }}
             - {name: client-{{ . }}, mountPath: /clients/{{ . }}}
             {{- end }}
-            {{- if $gateway.httpsSecret }}
+            {{- if $https }}
             - {name: https, mountPath: /https}
             {{- end }}
       volumes:
@@ -81,7 +90,7 @@ spec:
         {{- range $gateway.clients }}
         - {name: client-{{ . }}, secret: {secretName: keelfs-client-{{ . }}, defaultMode: 288}}
         {{- end }}
-        {{- with $gateway.httpsSecret }}
+        {{- with $https }}
         - {name: https, secret: {secretName: {{ . }}, defaultMode: 288}}
         {{- end }}
 {{- end }}

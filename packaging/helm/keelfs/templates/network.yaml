@@ -5,13 +5,17 @@
 {{- $mounts := dict "matchExpressions" (list (dict "key" "keelfs.io/mount" "operator" "Exists")) }}
 {{- $meta := dict "matchLabels" (include "keelfs.selector" (list . "meta") | fromYaml) }}
 {{- $clients := prepend $policy.clients (dict "podSelector" dict) }}
+{{- $clients = append $clients (dict "namespaceSelector" (dict "matchLabels" (dict "keelfs.io/client" "true"))) }}
 {{- if .Values.webhook.enabled }}
 {{- $clients = append $clients (dict "namespaceSelector" dict "podSelector" (dict "matchLabels" (dict "keelfs.io/injected" "true"))) }}
 {{- end }}
-{{- range list "controller" "node" "mount" "webhook" "dashboard" "gateway" }}
-{{- if and $.Values.meta.enabled (include "keelfs.options" (list $ .) | fromJson).hostNetwork (not (toJson $policy.clients | contains "ipBlock")) }}
-{{- fail (printf "the pods of %s have hostNetwork, so the NetworkPolicy would keep them from the metadata servers: add the nodes' addresses to networkPolicy.clients, as an ipBlock" .) }}
+{{- /* No selector matches other sites, or pods with hostNetwork. Unless their addresses are given, only certificates protect the clients' ports. */}}
+{{- $byAddress := not (empty .Values.site.hosts) }}
+{{- range list "controller" "node" "mount" "webhook" "dashboard" "gateway" "setup" }}
+{{- $byAddress = or $byAddress (include "keelfs.options" (list $ .) | fromJson).hostNetwork }}
 {{- end }}
+{{- if and $byAddress (not (toJson $policy.clients | contains "ipBlock")) }}
+{{- $clients = list }}
 {{- end }}
 {{- $ports := dict }}
 {{- range $kind := list "client" "admin" "peer" "metrics" }}

@@ -21,6 +21,9 @@ spec:
         {{- if $.Values.dashboard.enabled }}
         - --operator=dashboard
         {{- end }}
+        {{- if and (has "webdav" $.Values.gateway.protocols) (not $.Values.gateway.httpsSecret) }}
+        - --webdav
+        {{- end }}
         {{- if $.Values.site.hosts }}
         - {{ print "--site=" (include "keelfs.site" $) | quote }}
         {{- end }}

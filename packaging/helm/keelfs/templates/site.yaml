@@ -15,9 +15,6 @@
 {{- if ne (len $hosts) (len (uniq $hosts)) }}
 {{- fail "site.hosts and site.mirrors name the same host: each metadata pod of each site needs its own" }}
 {{- end }}
-{{- if and $site.hosts .Values.networkPolicy.enabled (not (toJson .Values.networkPolicy.clients | contains "ipBlock")) }}
-{{- fail "the NetworkPolicy would keep other sites from the metadata servers: add their addresses to networkPolicy.clients, as an ipBlock" }}
-{{- end }}
 # Read by the pods while they start. Arguments would not work: a rolling update does not replace a waiting pod.
 apiVersion: v1
 kind: ConfigMap
