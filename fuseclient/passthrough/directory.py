@@ -16,7 +16,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.local_files import open_fd
+from keelfs.base.local_files import ensure_directory, open_fd
 from keelfs.client.blocks.disk.space import shortage
 
 ABANDONED_S: Final = 600.0
@@ -35,7 +35,7 @@ class CopyDirectory:
 
     def renew(self) -> None:
         """Create the directory if it is missing, and touch and lock it to show that the mount is alive. Raises OSError."""
-        self.path.mkdir(0o700, parents=True, exist_ok=True)
+        ensure_directory(self.path)
         os.utime(self.path)
         with self._renewing:
             self._lock.close()

@@ -23,10 +23,10 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.intake import BUFFER_BYTES
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
+from keelfs.fuseclient.takeover import request_buffer
 from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
-REQUEST_FILE: Final = "request"
 #: A mount of a snapshot may work without OPEN requests. In its `SavedConnection.source`, this text separates the directory from
 #: the snapshot's number.
 WITHOUT_OPENS: Final = " without opens, snapshot "
@@ -80,14 +80,12 @@ class FuseConnection:
     is shared memory with the last request that was read, so that a successor can serve it on kernels that cannot resend.
     """
 
-    def __init__(self, directory: Path, fd: int) -> None:
+    def __init__(self, directory: Path, fd: int, *, is_encrypted: bool = False) -> None:
         """Have the kernel send unanswered requests again. Raises OSError, and ClientError if the mount cannot be continued."""
         self.fd = fd
         self._directory = directory
         self.saved = load_saved(directory)
-        with open(os.open(directory / REQUEST_FILE, os.O_RDWR | os.O_CREAT, 0o600), "rb") as file:
-            os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
-            self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
+        self.buffer, self._is_shared = request_buffer.mapped(directory, is_encrypted=is_encrypted)
         self._device = io.FileIO(fd, closefd=False)
         if self.saved is not None:
             # The earlier worker may have died between saving the reply to INIT and sending it. A duplicate is harmless.
@@ -122,6 +120,8 @@ class FuseConnection:
         init = codec.decoders(0)[Opcode.INIT](memoryview(self.buffer[: header.length]), header.length)
         try:
             agreed = negotiate(init, options)
+            if not (self._is_shared or agreed.has(InitFlag.HAS_RESEND)):
+                raise ClientError(request_buffer.NO_MEMORY)
         except ClientError:
             self._write(replies.error(header.unique, errno.EPROTO))
             raise
@@ -130,7 +130,7 @@ class FuseConnection:
         reply = replies.body(header.unique, init_reply(init, agreed, options))
         self.saved = SavedConnection(source, *agreed, reply.hex(), path, device)
         # Save before answering. The kernel sends INIT only once, so a successor has no other way to learn the result.
-        replace_file(self._directory / CONNECTION_FILE, json.dumps(asdict(self.saved)))
+        replace_file(self._directory / CONNECTION_FILE, json.dumps(asdict(self.saved)), 0o600)
         self._write(reply)
         return self.saved
 

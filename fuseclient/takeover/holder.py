@@ -28,15 +28,15 @@ from typing import Final, Protocol
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.local_files import try_lock
+from keelfs.base.local_files import ensure_directory, try_lock
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.base.retry import RetryPolicy
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient import signals
-from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover import descriptors, request_buffer
 from keelfs.fuseclient.takeover.child import Child
-from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, load_saved
 from keelfs.fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status, write_status
@@ -88,6 +88,7 @@ class HolderPlan:
     version: str
     attach: bool = False
     fd: int | None = None
+    is_encrypted: bool = False
 
 
 class Holder:
@@ -109,7 +110,7 @@ class Holder:
             signal.signal(number, self._stop)
         directory = self._plan.directory
         try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            ensure_directory(directory)
             if not self._plan.attach:  # with `attach`, the process that mounted decides who may write to the directory
                 _require_own(directory)
             self._lock = os.open(directory / "holder.lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -258,6 +259,7 @@ class Holder:
                 plan.url,
                 self._fd,
                 channel,
+                is_encrypted=plan.is_encrypted,
                 is_proven=self._has_served,
                 is_on_trial=self._predecessor is not None,
                 replace_holder=on_holder_death,
@@ -307,7 +309,8 @@ class Holder:
         child.import_modules()
 
     def _on_mount_ended(self, exit_code: int) -> int:
-        for name in (CONNECTION_FILE, RECORDS_FILE, REQUEST_FILE):
+        request_buffer.remove(self._plan.directory)
+        for name in (CONNECTION_FILE, RECORDS_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
         self._set_state(HolderState.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code

@@ -58,8 +58,10 @@ def read_status(directory: Path) -> HolderStatus | None:
         return None
 
 
-def replace_file(path: Path, text: str) -> None:
+def replace_file(path: Path, text: str, mode: int = 0o644) -> None:
     """Write a file so that readers see the old or the new text. Raises OSError."""
     draft = path.with_suffix(".new")
+    draft.unlink(missing_ok=True)
+    draft.touch(mode)
     draft.write_text(text)
     draft.replace(path)

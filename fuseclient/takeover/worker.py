@@ -82,6 +82,7 @@ class Worker:
         fd: int | None,
         channel: socket.socket,
         *,
+        is_encrypted: bool,
         is_proven: bool,
         is_on_trial: bool,
         replace_holder: Callable[[int], None] | None,
@@ -94,6 +95,7 @@ class Worker:
         self.is_proven = is_proven
         self._is_on_trial = is_on_trial
         self.directory = directory
+        self._is_encrypted = is_encrypted
         self._channel = channel
         self._replace_holder = replace_holder
         self._source = f"{url.volume}/{os.fsdecode(url.subdir)}"
@@ -105,7 +107,7 @@ class Worker:
             self._lock = lock_for_life(directory)
             if fd is None:
                 (directory / CONNECTION_FILE).unlink(missing_ok=True)
-            self._connection = None if fd is None else FuseConnection(directory, fd)
+            self._connection = None if fd is None else FuseConnection(directory, fd, is_encrypted=is_encrypted)
         self._saved = None if self._connection is None else self._connection.saved
         self.continues = self._has_served = self._saved is not None
         if self._saved is not None and self._source not in (self._saved.source, self._saved.snapshot_source):
@@ -220,7 +222,7 @@ class Worker:
         # Pass the descriptor on at once. While this process has the only copy, its death would abort the connection.
         send_to_holder(self._channel, {"mounted": True}, mounted.fd)
         try:
-            connection = FuseConnection(self.directory, mounted.fd)
+            connection = FuseConnection(self.directory, mounted.fd, is_encrypted=self._is_encrypted)
             return connection, connection.answer_init(driver_options, self._source, mounted.path, mounted.device)
         except BaseException:
             await asyncio.to_thread(mounted.unmount)

@@ -13,14 +13,16 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import stat
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import ensure_directory, private
 
 #: The command that starts a child interpreter. The child imports nothing from the working directory, and ignores PYTHONPATH if
 #: this process does.
@@ -72,13 +74,22 @@ def notify_systemd(path: str, message: str) -> None:
         notify.sendto(message.encode(), address)
 
 
+def _open_log(path: Path) -> BinaryIO:
+    """Open a log for appending, and make it private even if it exists: it names users' files."""
+    file = open(path, "ab", opener=private)  # noqa: SIM115 - inherited by the child
+    if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        with contextlib.suppress(OSError):  # it is another user's, or its file system has no modes
+            os.fchmod(file.fileno(), 0o600)
+    return file
+
+
 def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | None] | None = None) -> subprocess.Popen[bytes]:
     """Start `keelfs ARGUMENTS` in its own session, and wait until it is ready. Raises ClientError with the child's error.
 
     `env` is added to this process's environment. A value of None unsets a variable.
     """
     with failing_as(f"cannot write the log file {log}"):
-        output = open(log, "ab") if log is not None else None  # noqa: SIM115 - inherited by the child
+        output = _open_log(log) if log is not None else None
     read_end, write_end = os.pipe()
     try:
         child = subprocess.Popen(
@@ -111,7 +122,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
 def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str | None] | None = None) -> int:
     """Start the same command without its background flag; returns the process ID."""
     with failing_as(f"cannot create {log.parent}"):
-        log.parent.mkdir(0o755, parents=True, exist_ok=True)
+        ensure_directory(log.parent, 0o755)
     child_arguments = [argument for argument in arguments if argument not in _FLAGS]
     child = spawn(child_arguments, log, env)
     child.returncode = 0  # the child outlives this process, so silence the warning of Popen's destructor

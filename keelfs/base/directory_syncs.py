@@ -41,12 +41,12 @@ class DirectorySyncs:
 def make_directory(path: str | os.PathLike[str], mode: int = 0o700, *, strict: bool = False) -> None:
     """Durably create a directory and its parents, unless it exists.
 
-    The parents get the default mode. With `strict`, any failure to sync a parent is an error.
+    Only their owner can write to the parents. With `strict`, any failure to sync a parent is an error.
     """
     if os.path.isdir(path):
         return
     parent = os.path.dirname(os.path.abspath(path))
-    make_directory(parent, 0o777, strict=strict)
+    make_directory(parent, 0o755, strict=strict)
     with contextlib.suppress(FileExistsError):
         os.mkdir(path, mode)
     if not os.path.isdir(path):

@@ -6,7 +6,6 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -23,6 +22,18 @@ def open_fd(path: str | Path, flags: int, mode: int = 0o777, *, dir_fd: int | No
         os.close(fd)
 
 
+def private(path: str | Path, flags: int) -> int:
+    """An `opener` for `open`, with which only its owner can use a new file."""
+    return os.open(path, flags, 0o600)
+
+
+def ensure_directory(path: str | Path, mode: int = 0o700) -> None:
+    """Create a directory unless it exists. Whatever the umask, other users cannot write to its new parents. Raises OSError."""
+    if not os.path.isdir(path):
+        ensure_directory(os.path.dirname(os.path.abspath(path)), 0o755)
+        Path(path).mkdir(mode, exist_ok=True)
+
+
 @contextmanager
 def drafting(path: Path, *, replace: bool = True) -> Iterator[BinaryIO]:
     """Yield a private temporary file, which atomically and durably becomes `path` if the block succeeds.
@@ -30,7 +41,7 @@ def drafting(path: Path, *, replace: bool = True) -> Iterator[BinaryIO]:
     Raises OSError, including FileExistsError if `path` exists and `replace` is False.
     """
     draft = path.with_name(f".{path.name}.{os.urandom(4).hex()}.part")
-    with open(draft, "xb", opener=partial(os.open, mode=0o600)) as file:
+    with open(draft, "xb", opener=private) as file:
         try:
             yield file
             file.flush()
@@ -43,7 +54,7 @@ def drafting(path: Path, *, replace: bool = True) -> Iterator[BinaryIO]:
 
 def create_private(path: Path, data: bytes) -> None:
     """Durably create a file that only its owner can read. This does not need hard links. Raises OSError."""
-    with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
+    with open(path, "xb", opener=private) as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())

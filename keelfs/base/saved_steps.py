@@ -23,7 +23,7 @@ from keelfs import __version__
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.local_files import try_lock
+from keelfs.base.local_files import ensure_directory, private, try_lock
 
 FOLDER: Final = "keelfs-progress"
 _TASK: Final = "task"
@@ -52,7 +52,7 @@ class SavedSteps:
         """Save a step's results durably. They must be JSON-serializable, and tuples come back as lists."""
         if self.directory is None:
             return
-        with _explained(self.name), open(draft := self.directory / f".{step}", "w", encoding="ascii") as file:
+        with _explained(self.name), open(draft := self.directory / f".{step}", "w", encoding="ascii", opener=private) as file:
             file.writelines(json.dumps(result) + "\n" for result in results)
             file.write(_END)
             file.flush()
@@ -80,7 +80,7 @@ class SavedSteps:
         if not self.has(step):
             with _explained(self.name):
                 shutil.rmtree(path, ignore_errors=True)
-                path.mkdir()
+                path.mkdir(0o700)
         yield path
 
     def finish(self) -> None:
@@ -109,7 +109,7 @@ def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -
     current_task = json.dumps([__version__, task])
     with ExitStack() as stack:
         with _explained(directory):
-            directory.mkdir(0o700, parents=True, exist_ok=True)
+            ensure_directory(directory)
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
             stack.callback(os.close, fd)
             _lock(directory, fd)

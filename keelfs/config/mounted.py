@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.local_files import ensure_directory
 from keelfs.base.mount_table import mount_holding, mounted_at
 from keelfs.base.process_ids import announce, announced, is_announcer_running
 from keelfs.base.user_namespace import outer_user, own_user
@@ -97,7 +98,7 @@ def _sessions_dir(mountpoint: Path) -> Path | None:
             # After `sudo -E`, the home is that of another user.
             if wanted is home and next(filter(Path.exists, path.parents)).stat().st_uid != os.geteuid():
                 continue
-            wanted.parent.mkdir(parents=True, exist_ok=True)
+            ensure_directory(wanted.parent, 0o755)
             private_dir(wanted)
             return path
     return None

@@ -116,6 +116,7 @@ def remember(addresses: Iterable[str], note: Note) -> None:
                     (directory / name).unlink(missing_ok=True)
             for address in addresses:
                 draft = directory / f".{address}.{os.getpid()}"
+                draft.touch(0o600)
                 draft.write_text(json.dumps(asdict(note), indent=1) + "\n")
                 draft.replace(directory / address)
     except OSError as error:

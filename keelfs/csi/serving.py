@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -20,6 +21,7 @@ from grpc import StatusCode
 from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import ensure_directory
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import SharedTasks, cancel_all
 from keelfs.csi.metrics import PLUGIN, CallMetrics
@@ -182,8 +184,9 @@ async def serving(
     csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(topology=topology), server)
     add(server)
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        ensure_directory(path.parent, 0o755)
         server.add_insecure_port(f"unix:{path}")
+        os.chmod(path, 0o600)  # the calls are not authenticated
     except (OSError, RuntimeError) as error:
         raise ClientError(f"cannot listen on {path}; check that its directory is writable, and the path short") from error
     await server.start()

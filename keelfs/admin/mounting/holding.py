@@ -54,7 +54,8 @@ class HeldMount:
         config.mount_options()  # validate now, so that a successor with bad options fails before it interrupts the mount
         if fuse_fd >= 0:
             os.set_inheritable(fuse_fd, False)
-        plan = HolderPlan(directory, config.url, config.mountpoint, config.version, attach, fuse_fd if fuse_fd >= 0 else None)
+        fd = fuse_fd if fuse_fd >= 0 else None
+        plan = HolderPlan(directory, config.url, config.mountpoint, config.version, attach, fd, config.keys is not None)
         return Holder(plan, self).run()
 
     def serve(self, worker: Worker) -> int:

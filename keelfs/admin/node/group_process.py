@@ -20,6 +20,7 @@ from keelfs.admin.node.processes import confirmed_holder, holder, stop_holders
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ServerExitCode
+from keelfs.base.local_files import private
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster.catalog import FIRST
@@ -111,8 +112,10 @@ class GroupProcess:
             group_directory.note_start(self._data, self._group)
             if self._settings.peer and node_settings.read(self._directory) != self._settings:
                 node_settings.write(self._directory, self._settings)
-            with contextlib.suppress(OSError):  # a full disk must not keep the server from starting
-                group_directory.command_file(self._data, self._group).write_text(self._command)
+            command_file = group_directory.command_file(self._data, self._group)
+            # A full disk must not keep the server from starting.
+            with contextlib.suppress(OSError), open(command_file, "w", opener=private) as file:
+                file.write(self._command)
             self._child = spawn(self._arguments, None, {"NOTIFY_SOCKET": None})
         except ClientError as error:
             self._start_later()

@@ -31,6 +31,7 @@ from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import ensure_directory
 from keelfs.base.pidfd import pidfd_open
 from keelfs.base.process_ids import process_text
 from keelfs.base.retry import Backoff, RetryPolicy
@@ -228,7 +229,7 @@ class Supervisor:
         if (mountpoint := self.mountpoint) is None:
             return
         try:
-            mountpoint.mkdir(parents=True, exist_ok=True)
+            ensure_directory(mountpoint, 0o755)
         except OSError as error:
             raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
         arguments = ["mount", self.plan.url, str(mountpoint)]

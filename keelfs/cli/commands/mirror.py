@@ -16,6 +16,7 @@ from keelfs.base import pods
 from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import private
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.base.terminal import byte_progress
@@ -529,7 +530,7 @@ def _report_lost(client: AdminClient, report: Path | None, *, as_json: bool = Fa
     for group, group_client in clients.items():
         with groups.errors_with_group(group, clients):
             statuses[group] = lost_changes.require_replaced(group_client)
-    with open(report, "w", encoding="utf-8") if report is not None else nullcontext() as file:
+    with open(report, "w", encoding="utf-8", opener=private) if report is not None else nullcontext() as file:
         for group, group_status in statuses.items():
             after = f"after index {group_status.replaced_at}"
             if trimmed_index := lost_changes.trimmed_through(clients[group], group_status):

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base import user_namespace
 from keelfs.base.errors import FsError
+from keelfs.base.local_files import ensure_directory, private
 from keelfs.base.log import get_logger
 from keelfs.client.attr import NS, Attr
 from keelfs.client.blocks.url_source import FilePosition
@@ -89,7 +90,7 @@ class SetAsideList:
         line = f"set aside {entry.path} as {entry.place}: {_printable(reason)}"
         _log.error(line)
         if self._listing is not None and self.count <= NAMED_MAX:
-            with contextlib.suppress(OSError), self._listing.open("a") as listing:
+            with contextlib.suppress(OSError), open(self._listing, "a", opener=private) as listing:
                 print(line, file=listing)
 
 
@@ -326,7 +327,7 @@ class SetAsideFiles:
 
     def _local_directory(self, base: Path) -> Path:
         """Return a directory below `base` that only this process's user may enter, creating it if necessary."""
-        base.mkdir(mode=0o700, parents=True, exist_ok=True)
+        ensure_directory(base)
         directory = self._local.get(base)
         if directory is None or not directory.is_dir() or directory.lstat().st_uid != os.geteuid():
             directory = self._local[base] = Path(tempfile.mkdtemp(prefix="keelfs-set-aside-", dir=base))

@@ -24,7 +24,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.base.local_files import open_fd
+from keelfs.base.local_files import open_fd, private
 from keelfs.base.log import get_logger
 from keelfs.base.process_ids import announce, boot_id, is_announcer_running
 
@@ -192,7 +192,7 @@ class SessionFiles:
             os.close(fd)
         if self.is_unmounted and self._report is not None:
             self.has_reported = True
-            with contextlib.suppress(OSError), self._report.open("a") as report:
+            with contextlib.suppress(OSError), open(self._report, "a", opener=private) as report:
                 print(message, file=report)
 
     def _path(self, directory: Path, secret: bytes) -> Path:

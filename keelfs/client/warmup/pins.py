@@ -18,6 +18,7 @@ import threading
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from keelfs.base.local_files import ensure_directory
 from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.requests import TOO_MANY_PINS
 from keelfs.objects.layout import payload_bytes
@@ -54,8 +55,8 @@ class Pins:
                 size = payload_bytes(key) or 0
                 if self._bytes + size > PINNED_SHARE * self._disk.usage.limit:
                     raise OSError(TOO_MANY_PINS, "too much is pinned")
-                os.makedirs(os.path.dirname(self._disk.pins), mode=0o700, exist_ok=True)
-                os.makedirs(directory, exist_ok=True)
+                ensure_directory(os.path.dirname(self._disk.pins))
+                ensure_directory(directory)
                 self._bytes += size
             os.close(os.open(self._path(key, chunk), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
@@ -16,7 +17,7 @@ from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import BelowJunction
 from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.node.record import write_private
-from keelfs.csi.node.state_dir import CA, STORE_KEYS, TOKEN
+from keelfs.csi.node.state_dir import CA, SHARED_MEMORY, STORE_KEYS, TOKEN
 from keelfs.csi.secret import VOLUME_KEY, Secret
 from keelfs.metaserver.access import tokens
 
@@ -112,3 +113,5 @@ class Credentials:
         if self.secret.volume_keys:
             key_dir.mkdir(0o711, exist_ok=True)
             write_private(key_dir / VOLUME_KEY, self.secret.key_file, record.user)
+            (key_dir / SHARED_MEMORY).mkdir(0o700, exist_ok=True)
+            os.chown(key_dir / SHARED_MEMORY, record.user, record.user)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.names import MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
 from keelfs.csi.node.record import digest
-from keelfs.csi.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
+from keelfs.csi.node.state_dir import CA, LEAVING, SHARED_MEMORY, STORE_KEYS, TOKEN
 from keelfs.csi.parameters import quantity
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.fuseclient.takeover.holder import NAME_VARIABLE
@@ -186,6 +186,9 @@ def _volumes(
     if key_dir is not None:
         volumes.append({"name": "key", "hostPath": {"path": str(key_dir), "type": "Directory"}})
         mounts.append({"name": "key", "mountPath": _KEY, "readOnly": True})
+        # The request that a pod is handling must reach its successor, but not the disk (takeover/request_buffer.py).
+        volumes.append({"name": "shm", "hostPath": {"path": str(key_dir / SHARED_MEMORY), "type": "Directory"}})
+        mounts.append({"name": "shm", "mountPath": "/dev/shm"})
     return volumes, mounts
 
 

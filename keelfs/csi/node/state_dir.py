@@ -26,6 +26,8 @@ from keelfs.fuseclient.takeover.status import HolderStatus, read_status
 TOKEN: Final = "token"
 CA: Final = "ca.crt"
 STORE_KEYS: Final = "store-keys"
+#: In the directory of the volume key, which is in memory: the /dev/shm of an encrypted volume's mount pods.
+SHARED_MEMORY: Final = "shm"
 LEAVING: Final = "leaving"  # the file to which a pod that is being deleted appends its name
 _LEAVING_BYTES: Final = 4096
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.buffers import Buffer
+from keelfs.base.local_files import ensure_directory
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
@@ -278,8 +279,8 @@ class CacheDisk:
             with contextlib.suppress(FileNotFoundError):
                 return os.open(path, os.O_RDWR | os.O_CREAT | OPEN_FLAGS, 0o600)
             with contextlib.suppress(FileNotFoundError):
-                os.makedirs(self._root, mode=0o700, exist_ok=True)
-                os.makedirs(os.path.dirname(path), exist_ok=True)
+                ensure_directory(self._root)
+                ensure_directory(os.path.dirname(path))
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
     # for the watchdog
@@ -289,7 +290,7 @@ class CacheDisk:
         self.reopen()
         with contextlib.suppress(OSError):  # `maintain` and `put` report the error later
             self.usage.take(self._root, 0)
-        os.makedirs(self._root, mode=0o700, exist_ok=True)
+        ensure_directory(self._root)
 
     def maintain(self) -> None:
         """Do one tick's work of measuring the cache's size and evicting files.

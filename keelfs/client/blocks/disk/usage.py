@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from keelfs.base.local_files import ensure_directory
 from keelfs.client.blocks.disk import files
 from keelfs.client.blocks.disk.files import Folder
 from keelfs.client.blocks.disk.health import DiskHealth
@@ -187,7 +188,7 @@ class CacheUsage:
             if not creates:
                 return None, False
         is_empty = not os.path.exists(self._top)
-        os.makedirs(self._directory, exist_ok=True)
+        ensure_directory(self._directory)
         return os.open(path, os.O_RDWR | os.O_CREAT | files.OPEN_FLAGS, 0o600), is_empty
 
     def _flock(self, fd: int) -> bool:
