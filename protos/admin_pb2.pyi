@@ -2990,16 +2990,20 @@ class AddGrantRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GRANT_JSON_FIELD_NUMBER: _builtins.int
+    REPLACES_JSON_FIELD_NUMBER: _builtins.int
     grant_json: _builtins.str
     """The grant, as a JSON object (keelfs/core/access/grant.py)."""
+    replaces_json: _builtins.str
+    """Set by a Raft group that binds a grant to its directory: the stored grant, which must not have changed."""
     def __init__(
         self,
         *,
         grant_json: _builtins.str = ...,
+        replaces_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json", "replaces_json", b"replaces_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3064,6 +3068,8 @@ class ListGrantsReply(_message.Message):
     GRANTS_JSON_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     OTHER_GROUPS_FIELD_NUMBER: _builtins.int
+    GONE_JSON_FIELD_NUMBER: _builtins.int
+    AWAITED_JSON_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def grants_json(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The grants, as JSON objects."""
@@ -3074,7 +3080,15 @@ class ListGrantsReply(_message.Message):
 
     @_builtins.property
     def other_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftGroup]:
-        """The Raft groups that may have more of its sessions."""
+        """The Raft groups that may have more of its sessions, and more missing directories."""
+
+    @_builtins.property
+    def gone_json(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The grants for this Raft group's volumes whose directory was removed, moved or replaced."""
+
+    @_builtins.property
+    def awaited_json(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those whose directory has never existed."""
 
     def __init__(
         self,
@@ -3082,10 +3096,12 @@ class ListGrantsReply(_message.Message):
         grants_json: _abc.Iterable[_builtins.str] | None = ...,
         sessions: _abc.Iterable[Global___SessionStatus] | None = ...,
         other_groups: _abc.Iterable[Global___RaftGroup] | None = ...,
+        gone_json: _abc.Iterable[_builtins.str] | None = ...,
+        awaited_json: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grants_json", b"grants_json", "other_groups", b"other_groups", "sessions", b"sessions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited_json", b"awaited_json", "gone_json", b"gone_json", "grants_json", b"grants_json", "other_groups", b"other_groups", "sessions", b"sessions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1632,16 +1632,20 @@ class AddGrant(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GRANT_JSON_FIELD_NUMBER: _builtins.int
+    REPLACES_JSON_FIELD_NUMBER: _builtins.int
     grant_json: _builtins.str
     """The grant (keelfs/core/access/grant.py)."""
+    replaces_json: _builtins.str
+    """If set, the operation fails unless exactly this grant is stored. Since format 11."""
     def __init__(
         self,
         *,
         grant_json: _builtins.str = ...,
+        replaces_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json", "replaces_json", b"replaces_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

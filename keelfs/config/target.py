@@ -170,7 +170,7 @@ def _settings_at(mount: MountTableEntry) -> Settings:
     except ClientError:  # this user has no runtime directory, and so no mounts
         return site
     names = ("tls_ca",) if site.has_token() else ("tls_ca", "tls_cert", "tls_key", "token_file")
-    paths: dict[str, Any] = {name: getattr(site, name) or files.get(name, "") for name in names}
+    paths: dict[str, Any] = {name: getattr(site, name) or files[name] for name in names if name in files}
     return replace(site, **paths)
 
 

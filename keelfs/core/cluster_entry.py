@@ -11,6 +11,7 @@ from keelfs.core.declaration import Despite, DiskUse, Does, Op, operation
     volume="none", sent=None)  # fmt: skip
 class AddGrant(Op):
     grant_json: str
+    replaces_json: str = ""  # if set, only while exactly this grant is stored
 
 
 @operation("revoke_grant", "access.grant_table.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,

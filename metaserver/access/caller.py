@@ -29,6 +29,7 @@ class Token:
     chain: tuple[x509.Certificate, ...]
     attached: tuple[str, ...]  # further volumes that the token may reach through junctions, by name or as ALL_VOLUMES
     id: str  # identifies the token in a revocation (core/access/revoked_tokens.py)
+    signed: str = ""  # the binding to whatever existed when it was signed, which applies in attached volumes
 
     @property
     def identity(self) -> str:
@@ -41,7 +42,7 @@ class Token:
         """
         is_attached = bool(volume) and (volume in self.attached or ALL_VOLUMES in self.attached)
         if self.limit.volume not in (volume, ALL_VOLUMES) and is_attached:
-            return replace(self.limit, volume=volume, path=b"")
+            return replace(self.limit, volume=volume, path=b"", binding=self.signed if volume in self.attached else "")
         return self.limit
 
 

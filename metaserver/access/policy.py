@@ -3,7 +3,7 @@
 A caller without a grant may do nothing (invariant A1). There are two exceptions: the cluster's own nodes have the whole state
 anyway, and a server without TLS cannot tell callers apart. Both count as administrators.
 
-The text of a refusal depends only on the caller and its own grants, never on volumes or files.
+The text of a refusal depends only on the caller, its own grants and their directories, never on other volumes or files.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Mode, Role, intersect
 from keelfs.core.cluster import catalog
+from keelfs.core.errors import CorruptState
+from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access import binding, directories
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.trust import Trust
 from keelfs.metaserver.config import ServerConfig
@@ -64,6 +67,7 @@ class Policy:
         self, txn: ReadTxn, config: ServerConfig, time: NodeTime, own_nodes: Callable[[], Collection[str]] = tuple
     ) -> None:
         self._txn = txn
+        self._with_snapshots = WithSnapshots(txn)
         self._group = config.group
         self._time = time
         self.own_nodes: Final = own_nodes
@@ -73,6 +77,8 @@ class Policy:
         # Revoked only in memory, because this leader could not log the revocation.
         self.suspended_grants: Final[set[Grant]] = set()
         self.suspended_tokens: Final[set[str]] = set()  # the IDs of tokens that are revoked only in memory
+        # The bindings that this leader has found for stored grants that have none (groups/grant_binder.py).
+        self.seen_directories: Final[dict[Grant, str]] = {}
         self._window = 0
         self._logged: Counter[str] = Counter()  # log lines per name in the current window
 
@@ -100,6 +106,27 @@ class Policy:
 
     def grants(self, caller: RemoteCaller) -> list[Grant]:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
+        return [grant for grant in self._held(caller) if not self._is_replaced(grant)]
+
+    def _is_replaced(self, grant: Grant) -> bool:
+        """Whether another directory than the one that a grant or a token's limit means is at its path."""
+        if not directories.has_directory(grant) or self.binding_of(grant) in binding.OPEN:
+            return False
+        try:
+            found = directories.find(self._with_snapshots, grant)
+        except CorruptState:  # whoever resolves the path next reports the damage
+            return False
+        return found is not None and not self.is_meant(grant, found)
+
+    def binding_of(self, grant: Grant) -> str:
+        return self.seen_directories.get(grant, grant.binding) if grant.binding in binding.OPEN else grant.binding
+
+    def is_meant(self, grant: Grant, found: directories.Found) -> bool:
+        """Whether the directory at a grant's path is the one that the grant is for."""
+        return binding.admits(self.binding_of(grant), *found, int(self._time.latest_s() * 1e9))
+
+    def _held(self, caller: RemoteCaller) -> list[Grant]:
+        """Like `grants`, whatever has become of their directories."""
         if caller.insecure:
             return [grant_table.FIRST_ADMIN]
         if self._is_revoked(caller) or (caller.relay is not None and not self.is_own_node(caller.relay)):
@@ -160,12 +187,21 @@ class Policy:
             return _delegated(self.mount_grant(mount, volume, mounted), caller.delegation.limit, volume, path)
         if caller.issuer:
             self._require_issuer(caller)
-        grant = covering_grant(self.grants(caller), volume, path)
+        relevant = [grant for grant in self._held(caller) if grant.role is Role.ADMIN or grant.covers(volume, path)]
+        grant = covering_grant([grant for grant in relevant if not self._is_replaced(grant)], volume, path)
         if grant is None:
             raise Denied(self._denial_message(caller, volume, path))
         if caller.mirror is not None and not (mode := self.mirror_mode(caller.mirror)).includes(grant.mode):
             grant = replace(grant, mode=mode)
-        return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
+        if caller.limit is None:
+            return grant
+        limited = _limited(grant, caller.limit, caller.address, volume, path)
+        if caller.token is not None and self._is_replaced(caller.limit):
+            raise Denied(
+                f"the token is not for the directory that is now at {_place(volume, caller.limit.path)}, but for an earlier "
+                "one; create a new token with `keelfs token create`. If it is new, check the clock of its issuer"
+            )
+        return limited
 
     def _require_issuer(self, caller: RemoteCaller) -> None:
         """Raise Denied unless the token's issuer is an administrator at the caller's address.
@@ -205,6 +241,8 @@ class Policy:
         place = _place(volume, path)
         for grant in self._unrevoked(caller.name):
             if grant.covers(volume, path):
+                if self._is_replaced(grant):
+                    return replaced_message(grant)
                 reason = "has expired" if grant.has_expired(self.clock()) else f"does not allow the address {caller.address}"
                 return (
                     f"the grant of {caller.name} for {place} {reason}; an administrator can replace it with `keelfs grant add`"
@@ -224,6 +262,13 @@ class Policy:
             self._logged[name] += 1
             fields = {"identity": caller.identity or UNKNOWN, "address": caller.address, "refusals": self.refusals[name]}
             _log.warning("access denied", request=request, why=reason, **fields)
+
+
+def replaced_message(grant: Grant) -> str:
+    return (
+        f"the grant of {grant.name} for {_place(grant.volume, grant.path)} is for an earlier directory of that name; put that "
+        "one back, or have an administrator grant the new one with `keelfs grant add`"
+    )
 
 
 def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant | None:

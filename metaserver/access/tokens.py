@@ -4,6 +4,7 @@
     claims    aud: keelfs, nbf, exp, label, limit: a mount grant (core/access/grant.py)
               attached (optional): further volumes, which it covers whole and on the same terms, to cross junctions
               jti (optional): random, so that two tokens with the same terms can be revoked one by one
+              signed_ns, directory (optional): when it was signed, and its directory's binding (access/binding.py)
 
 A token proves only who has issued it. policy.py decides what it allows, based on the current grants. No error quotes a token.
 
@@ -37,6 +38,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
+from keelfs.metaserver.access import binding
 from keelfs.metaserver.access.caller import RemoteCaller, Token
 from keelfs.metaserver.access.policy import Denied, DeniedToken, Policy
 from keelfs.protos.framing import TOKEN_BYTES_MAX
@@ -101,7 +103,9 @@ def create(
     attached: Sequence[str] = (),
 ) -> str:
     """Sign a token. Raises Denied if no server would accept it."""
-    claims: dict[str, Any] = {"label": label, "limit": grants.to_fields(limit)}
+    claims: dict[str, Any] = {"label": label, "limit": grants.to_fields(limit), "signed_ns": int(now_s * 1e9)}
+    if limit.binding:
+        claims["directory"] = limit.binding
     if attached:
         claims["attached"] = [*attached]
     text = _sign(_MOUNT, claims | {"jti": secrets.token_hex(8)}, now_s, ttl_s, chain, key_pem)
@@ -122,10 +126,16 @@ def parse(text: str) -> Token:
     if not LABEL.fullmatch(claims["label"]):
         raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
     limit, attached = _limit(claims["limit"]), _attached(claims.get("attached", []))
+    signed_ns = claims.get("signed_ns", (claims["nbf"] + 1) * 10**9)
+    signed = binding.before(signed_ns)
+    directory = claims.get("directory", signed)
+    if not all(type(text) is str and grants.BINDING.fullmatch(text) for text in (signed, directory)):
+        raise _MOUNT.invalid("its directory or its time is malformed")
+    limit = replace(limit, binding=directory)
     # The ID excludes the signature. Otherwise a bearer could evade a revocation, because one valid ECDSA signature can be
     # turned into another without the key.
     digest = hashlib.sha256(text.rpartition(".")[0].encode()).hexdigest()[:32]
-    return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached, f"{issuer}/{digest}")
+    return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached, f"{issuer}/{digest}", signed)
 
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> RemoteCaller:

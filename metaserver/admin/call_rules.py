@@ -54,7 +54,8 @@ def authorize(method: str, name: str, grants: Sequence[Grant], request: object) 
     if name and rule.exempt is not None and rule.exempt(name, request):
         return ()
     own_roles = " and ".join(dict.fromkeys(grant.role for grant in grants))
-    rights = f"only the role {own_roles}" if own_roles else "no grant that is valid now and from this address"
+    nothing = "no grant that is valid now and from this address, or its directory was replaced"
+    rights = f"only the role {own_roles}" if own_roles else nothing
     raise Denied(
         f"{method} needs the role {' or '.join(roles)}, but {name or 'this certificate'} has {rights}; "
         "an administrator can change that with `keelfs grant add`"

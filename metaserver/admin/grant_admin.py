@@ -6,25 +6,29 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from keelfs.base.errors import ignoring
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
-from keelfs.core.cluster import catalog, mirror
-from keelfs.core.errors import FsError
+from keelfs.core.cluster import catalog, formats, mirror
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.metaserver.access import binding, directories
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin import status
-from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.admin.base_service import answering
 from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.cluster_admin import ClusterAdmin
 from keelfs.metaserver.errors import AdminError, require_success
-from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.ballast import Ballast
 from keelfs.protos import admin_pb2
@@ -36,11 +40,11 @@ _log = get_logger(__name__)
 SUSPENDED_MAX: Final = 10_000
 
 
-class GrantAdmin(AdminPortService):
+class GrantAdmin(ClusterAdmin):
     """The part of AdminService about grants."""
 
-    def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
-        super().__init__(resources, leadership)
+    def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
+        super().__init__(resources, leadership, local)
         # Serializes revocations. Otherwise the last two administrators could revoke each other at the same time.
         self._revoking = asyncio.Lock()
         self._ballast = Ballast(resources.config.data_dir, resources.config.reserve_bytes)
@@ -49,26 +53,56 @@ class GrantAdmin(AdminPortService):
     async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
         await self._require_source()
         grant = grants.decode(request.grant_json)
+        if request.replaces_json:
+            if formats.of_state(self._txn) < binding.FORMAT:
+                raise AdminError(errno.EBUSY, "refused", "grants are bound to directories only after `keelfs cluster finalize`")
+            await self._apply(ops.AddGrant(grants.encode_bound(grant), request.replaces_json), call)
+            return admin_pb2.AddGrantReply(replaced=True)
         # Collect the journals first, because the new grant may forbid changes that mounts have already accepted.
         if grant.role is Role.MOUNT:
             await self._collect_journals("" if grant.volume == ALL_VOLUMES else grant.volume)
-        result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
+        grant = replace(grant, binding=await self._first_binding(grant, call))
+        encode = grants.encode_bound if formats.of_state(self._txn) >= binding.FORMAT else grants.encode
+        result = await self._apply(ops.AddGrant(encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
         warnings = [*self._warnings(grant), *filter(None, [await self._unconfirmed()])]
         return admin_pb2.AddGrantReply(replaced=result.existed, warnings=warnings)
+
+    async def _first_binding(self, grant: Grant, call: Call) -> str:
+        if not directories.has_directory(grant):
+            return ""
+        await self._finalize_if_new(call)  # otherwise the first volume would come with a grant of the old format
+        if not directories.is_decided_here(self._txn, grant):
+            return binding.AWAITED
+        found = await directories.find_also_leftover(WithSnapshots(self._txn), grant)
+        return binding.AWAITED if found is None else found.binding
+
+    async def _listed(self, listed: Sequence[Grant]) -> admin_pb2.ListGrantsReply:
+        """List grants, and say which of those for this Raft group's volumes lack their directory."""
+        reply = admin_pb2.ListGrantsReply(
+            grants_json=map(grants.encode, listed),
+            other_groups=[group for group in self._known_groups() if group.number != self._resources.config.group],
+        )
+        policy, txn = self._resources.policy, WithSnapshots(self._txn)
+        async for grant in paced(listed):
+            with contextlib.suppress(CorruptState):  # a damaged volume must not hide who has access
+                if directories.is_decided_here(txn, grant):
+                    found = await directories.find_also_leftover(txn, grant)
+                    if found is None or not policy.is_meant(grant, found):
+                        is_awaited = policy.binding_of(grant) in binding.OPEN
+                        (reply.awaited_json if is_awaited else reply.gone_json).append(grants.encode(grant))
+        return reply
 
     @answering
     async def ListGrants(self, request: admin_pb2.ListGrantsRequest, context: object) -> admin_pb2.ListGrantsReply:
         await self._read_barrier()
         if not request.name:
-            return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.all_grants(self._txn)))
+            return await self._listed([*grant_table.all_grants(self._txn)])
         leader_state = self._leader_state()
         sessions = [session for session in leader_state.sessions if RemoteCaller(session.identity).name == request.name]
-        return admin_pb2.ListGrantsReply(
-            grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
-            sessions=[session async for session in status.sessions(self._txn, leader_state, sessions)],
-            other_groups=[group for group in self._known_groups() if group.number != self._resources.config.group],
-        )
+        reply = await self._listed(grant_table.of_name(self._txn, request.name))
+        reply.sessions.extend([session async for session in status.sessions(self._txn, leader_state, sessions)])
+        return reply
 
     @answering
     async def OwnGrants(self, request: admin_pb2.OwnGrantsRequest, call: Call) -> admin_pb2.OwnGrantsReply:
@@ -217,13 +251,6 @@ class GrantAdmin(AdminPortService):
     def _warnings(self, grant: Grant) -> Iterator[str]:
         if self._resources.config.tls is None:
             yield "this server runs without TLS, so it cannot tell clients apart and enforces no grants"
-        is_here = grant.volume != ALL_VOLUMES and not referrals.other_home(self._resources, grant.volume)
-        if grant.role is Role.MOUNT and is_here and not self._has_directory(grant):
+        if grant.binding == binding.AWAITED and directories.is_decided_here(self._txn, grant):
             place = f"{grant.volume}/{grant.path.decode('utf-8', 'backslashreplace')}"
             yield f"there is no directory {place}; {grant.name} can mount it once it exists"
-
-    def _has_directory(self, grant: Grant) -> bool:
-        try:
-            return reads.resolve(self._txn, reads.volume_by_name(self._txn, grant.volume).root, grant.path).is_dir
-        except FsError:
-            return False

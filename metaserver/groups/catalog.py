@@ -16,7 +16,7 @@ from keelfs.base.paced import paced
 from keelfs.core import keys, reads
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST, PlaceAction
-from keelfs.core.entry import SetPlace
+from keelfs.core.entry import AddGrant, SetPlace
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.groups.calls import GroupCalls
@@ -80,6 +80,10 @@ class Catalog(abc.ABC):
     @abc.abstractmethod
     async def _request(self, op: SetPlace) -> None:
         """Have the first group execute a registration or a release. Raises FsError, CallFailed, ReplicationError."""
+
+    @abc.abstractmethod
+    async def bind(self, op: AddGrant) -> None:
+        """Have the first group bind a grant to its directory. Raises FsError, CallFailed, ReplicationError."""
 
     async def settle(self, name: str) -> bool:
         """Make the catalog agree with this group about a volume: register its place, or release it if the volume is gone.

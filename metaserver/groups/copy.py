@@ -21,13 +21,15 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
-from keelfs.core.cluster import backups, catalog
+from keelfs.core.cluster import backups, catalog, formats
 from keelfs.core.cluster.catalog import FIRST, Place, PlaceAction
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access import binding
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog, GroupLeader
 from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 from keelfs.raft.errors import ReplicationError
@@ -77,6 +79,17 @@ class CatalogCopy(Catalog):
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
             raise
+
+    async def bind(self, op: ops.AddGrant) -> None:
+        request = admin_pb2.AddGrantRequest(grant_json=op.grant_json, replaces_json=op.replaces_json)
+        await self.calls.call(FIRST, "AddGrant", request, _CALL_S)
+
+    @property
+    def handlers(self) -> Handlers:
+        return {ops.RaiseFormat: self._on_format_raised}
+
+    def _on_format_raised(self, _item: ops.Item, _: ops.Result) -> None:
+        self._wants_whole = True  # grants were copied without their bindings until now
 
     async def _follow(self) -> None:
         poll = admin_pb2.ReadCatalogRequest(group=self._resources.config.group)
@@ -156,6 +169,8 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops
         old = grant_table.of_name(txn, name)
         # Add before revoking. Otherwise a session that has a grant both before and after the change could lose its access in
         # between.
-        yield from (ops.AddGrant(grants.encode(grant)) for grant in new if grant not in old)
+        encode = grants.encode_bound if formats.of_state(txn) >= binding.FORMAT else grants.encode
+        stored = set(map(encode, old))
+        yield from (ops.AddGrant(text) for text in map(encode, new) if text not in stored)
         new_subjects = {grant.subject for grant in new}
         yield from (ops.RevokeGrant(name, *grant.subject) for grant in old if grant.subject not in new_subjects)

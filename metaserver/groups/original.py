@@ -73,6 +73,9 @@ class Original(Catalog):
     async def _request(self, op: ops.SetPlace) -> None:
         require_success(await self._writes.call(op))
 
+    async def bind(self, op: ops.AddGrant) -> None:
+        require_success(await self._writes.call(op))
+
     # --- changes ---
 
     @property

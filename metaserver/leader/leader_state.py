@@ -27,6 +27,7 @@ from keelfs.metaserver.backup.audit import Audits
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.mark_watch import MarkWatch
+from keelfs.metaserver.groups.grant_binder import GrantBinder
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.held_deletions import HeldDeletions
@@ -87,6 +88,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.audits: Final = Audits(self.archiver, self.volume_backups)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
         self.held_deletions: Final = HeldDeletions(resources, self.followed_by, self.archiver, self.volume_backups)
+        self._binder = GrantBinder(resources, self.catalog, self.leases)
         self.setting_backups: Final = asyncio.Lock()
 
     async def wait_for_proxies(self) -> None:
@@ -144,13 +146,14 @@ class LeaderState(ElectedState, WriteConditions):
 
     @property
     def observers(self) -> Observers:
-        each_entry = [self.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe]
+        each_entry = [self.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe, self._binder.observe]
         if self.activity.is_on:
             each_entry.append(self.activity.directories.observe)
         return Observers(
             self.tables.permits,
             self.stores,
             self.sessions,
+            self._binder,  # must precede `supervision`, which applies the bindings
             self.supervision,
             self.tables.streams,
             self.tables,  # must precede `orphans`, so that an open inode is recorded before it could be reaped
@@ -185,6 +188,8 @@ class LeaderState(ElectedState, WriteConditions):
         self.stores.load()
         self.background.start(tasks, self._objects)
         tasks.start("catalog", self.catalog.run)
+        tasks.start("directories of grants", self._binder.look)
+        tasks.start("bindings of grants", self._binder.log)
         self.moving.start()
         tasks.start("backup of the log", self.archiver.run)
         tasks.start("lag of backups", partial(self.archiver.note_lags, self.writes))

@@ -25,8 +25,9 @@ from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import expand_shorthand, root_of
 from keelfs.core.volumes import CLUSTER
 from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.access.directories import Found
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.access.policy import Denied, DeniedToken, replaced_message
 from keelfs.metaserver.access.subtree import Subtree, is_leftover_snapshot_at
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listed_files, recorded_paths
@@ -318,6 +319,9 @@ class Attachments:
             # The directory may exist only in a leaseholder's journal, so wait until no lease covers its path.
             await self._role.wait_for_path(volume, attach.subdir)
         subtree = await self._granted_subtree(volume, grant, caller, attach.subdir)
+        # The directory may have been replaced while this attach waited.
+        if self._permits.policy.mount_grant(caller, attach.volume, attach.subdir) != grant:
+            raise AttachRefused(CHANGED)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         forwarded = await self._role.open(attach, permit, connected)
         if forwarded is not None:
@@ -447,6 +451,8 @@ class Attachments:
             if snapshot_match is None:
                 raise
             top = self._directory(volume, grant.path, outer_subtree, root_of(snapshot_match[0]), snapshot_match[1])
+            if not self._permits.policy.is_meant(grant, Found(volume, top)):  # the policy does not search for such snapshots
+                raise Denied(replaced_message(grant)) from None
         return self._permits.subtree(grant, top)
 
     async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: RemoteCaller) -> Inode:

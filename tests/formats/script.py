@@ -103,6 +103,11 @@ def _administer(log: Recorder) -> None:
     )
     log.serve(ops.AddGrant(grant.encode(grant.Grant("alice", grant.Role.OPERATOR))))
     log.serve(ops.RevokeGrant("alice", "operator"))
+    awaited, bound = (
+        grant.encode_bound(grant.Grant("bob", grant.Role.MOUNT, "main", b"team", binding=text)) for text in ("awaited", "9.17")
+    )
+    log.serve(ops.AddGrant(awaited))
+    log.serve(ops.AddGrant(bound, awaited))
     log.serve(ops.RevokeToken("alice/" + "0123456789abcdef" * 2, 1_700_090_000, 1_700_000_000))
     log.serve(ops.SetBackups(ARCHIVE_ID, "s3://backups", RECOVERY_KEY, 1_700_000_000))
     log.serve(ops.NoteRehearsal(ARCHIVE_ID, "an error", "a warning", 2))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -113,7 +114,10 @@ def _differences(state: ReadTxn, latest: ReadTxn) -> Iterator[Revocation]:
         new = next((grant for grant in grant_table.of_name(latest, old.name) if grant.subject == old.subject), None)
         if new is None or not includes(new, old):
             is_narrowed = new is not None and includes(old, new)
-            yield ops.AddGrant(grants.encode(new)) if new and is_narrowed else ops.RevokeGrant(old.name, *old.subject)
+            if new and is_narrowed:  # the later grant may be for a directory that the restored state does not have
+                yield ops.AddGrant(grants.encode_bound(replace(new, binding=old.binding)))
+            else:
+                yield ops.RevokeGrant(old.name, *old.subject)
     for key, value in latest.scan(keys.REVOKED_TOKEN):
         if state.get(key) is None:
             yield ops.RevokeToken(key[1:].decode("latin-1"), revoked_tokens.expiry_of(value), 0)

@@ -9,7 +9,7 @@ import itertools
 import math
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
 from functools import partial
@@ -32,6 +32,7 @@ from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import is_path, volume_path
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, Role
+from keelfs.metaserver.access import binding
 from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient, cluster_client
 
@@ -85,39 +86,53 @@ def add(
 def list_grants(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List all grants."""
     with cluster_client(server, admin_at) as client:
-        all_grants = list(map(grants.decode, client.grants().grants_json))
+        reply = client.grants()
+        others = _ask_other_groups(client, "", reply)
+    all_grants, lacking = list(map(grants.decode, reply.grants_json)), _lacking(reply)
     if as_json:
-        emit_json(list(map(describe, all_grants)))
+        emit_json([describe(grant) | {"missing": lacking.get(grant, "")} for grant in all_grants])
     else:
-        _show(all_grants)
+        _show(all_grants, lacking)
+    if others.missing:
+        say(f"warning: the directories in these Raft groups were not checked: {', '.join(map(str, others.missing))}")
 
 
 def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the grants and sessions of an identity. Every client may show its own."""
     with cluster_client(server, admin_at) as client:
         reply = client.grants(name)
-        others = _other_sessions(client, name, reply.other_groups)
-    reply.sessions.extend(others.value)
-    identity_grants = list(map(grants.decode, reply.grants_json))
+        others = _ask_other_groups(client, name, reply)
+    identity_grants, lacking = list(map(grants.decode, reply.grants_json)), _lacking(reply)
     if as_json:
         sessions = [fields_of(session) for session in reply.sessions]
-        emit_json({"name": name, "grants": list(map(describe, identity_grants)), "sessions": sessions})
+        described = [describe(grant) | {"missing": lacking.get(grant, "")} for grant in identity_grants]
+        emit_json({"name": name, "grants": described, "sessions": sessions})
     else:
-        _show(identity_grants)
+        _show(identity_grants, lacking)
         show_sessions(reply.sessions)
     others.require_all("sessions")
 
 
-def _other_sessions(
-    client: AdminClient, name: str, groups: Sequence[admin_pb2.RaftGroup]
-) -> all_groups.Gathered[list[admin_pb2.SessionStatus]]:
+def _ask_other_groups(client: AdminClient, name: str, reply: admin_pb2.ListGrantsReply) -> all_groups.Gathered[object]:
+    """Add to `reply` what only the other Raft groups know: their sessions, and the directories of their volumes."""
+    groups = reply.other_groups
     try:
         gathered = all_groups.ask_leaders(
-            groups, lambda addresses: closing(client.elsewhere(addresses)), lambda leader: leader.grants(name).sessions
+            groups, lambda addresses: closing(client.elsewhere(addresses)), lambda leader: leader.grants(name)
         )
     except ClientError as error:
-        return all_groups.Gathered([], {group.number: error for group in groups})
-    return all_groups.Gathered([session for sessions in gathered.value.values() for session in sessions], gathered.missing)
+        return all_groups.Gathered(None, {group.number: error for group in groups})
+    for other in gathered.value.values():
+        reply.sessions.extend(other.sessions)
+        reply.gone_json.extend(other.gone_json)
+        reply.awaited_json.extend(other.awaited_json)
+    return gathered
+
+
+def _lacking(reply: admin_pb2.ListGrantsReply) -> dict[Grant, str]:
+    """Return the grants that lack their directory, each with "gone" or "awaited"."""
+    lists = ((binding.AWAITED, reply.awaited_json), (binding.GONE, reply.gone_json))
+    return {grants.decode(text): state for state, texts in lists for text in texts}
 
 
 def revoke(
@@ -238,20 +253,25 @@ def parse_expiry(text: str, now_s: float) -> int:
 
 def describe(grant: Grant) -> dict[str, Any]:
     """Return a grant as JSON (schema in docs/reference/json.md)."""
-    return asdict(grant) | {"expired": grant.has_expired(time.time())}
+    terms = {name: value for name, value in asdict(grant).items() if name != "binding"}
+    return terms | {"expired": grant.has_expired(time.time())}
 
 
-def _show(grant_list: Sequence[Grant]) -> None:
+def _show(grant_list: Sequence[Grant], lacking: Mapping[Grant, str] | None = None) -> None:
+    lacking = lacking or {}
     if grant_list:
-        emit_table("", ("name", "role", "directory", "mode", "terms"), map(_row, grant_list))
+        emit_table("", ("name", "role", "directory", "mode", "terms"), [_row(one, lacking.get(one, "")) for one in grant_list])
     else:
         say("no grants")
+    if binding.GONE in lacking.values():
+        say("a grant whose directory is gone covers no new one of that name; revoke it, or repeat `keelfs grant add`")
 
 
-def _row(grant: Grant) -> tuple[str, ...]:
+def _row(grant: Grant, missing: str) -> tuple[str, ...]:
     users, groups = (",".join(map(str, numbers)) for numbers in (grant.users, grant.groups))
     end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(grant.expires_s))
     terms = (
+        (missing, "its directory is gone" if missing == binding.GONE else "its directory does not exist yet"),
         (users, f"as {users}:{groups}" if grant.squash else f"users {users}; groups {groups}"),
         (grant.quotas, "sets quotas"),
         (grant.snapshots, "changes snapshots"),

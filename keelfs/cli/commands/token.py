@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -22,6 +24,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import TermOptions
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.client import attr
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import BelowJunction, VolumeUrl
 from keelfs.config.settings import settings
@@ -29,10 +32,10 @@ from keelfs.config.target import server_admin_addresses, settings_for, volume_pa
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.dashboard.logins import TTL, sign_login
-from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access import binding, tokens
 from keelfs.metaserver.access.caller import Token
 from keelfs.metaserver.access.policy import Denied, covering_grant
-from keelfs.rpc.admin_client import admin, cluster_client
+from keelfs.rpc.admin_client import AdminClient, admin, cluster_client
 from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 
@@ -66,12 +69,16 @@ def create(
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
         chain, key = load_certificates(Path(files.cert)), read_file(Path(files.key))
+        token = tokens.parse(tokens.create(limit, label, time.time(), ttl_s, chain, key, attached))
+        if not offline:
+            directory, warning = _ask_server(token, target, server_admin_addresses(target, admin_at), cross=cross)
+            limit = replace(limit, binding=directory)
+            if warning:
+                say(f"warning: {warning}")
         text = tokens.create(limit, label, time.time(), ttl_s, chain, key, attached)
     except (CertificateError, Denied) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     token = tokens.parse(text)
-    if not offline and (warning := _check_against_grant(token, target, server_admin_addresses(target, admin_at), cross=cross)):
-        say(f"warning: {warning}")
     if out is None:
         typer.echo(text)
     else:
@@ -154,8 +161,8 @@ def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
     return TlsFiles(str(files.ca), str(files.cert), str(files.key))
 
 
-def _check_against_grant(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
-    """Return a warning if the token will allow less than it states, or an empty string.
+def _ask_server(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> tuple[str, str]:
+    """Return the binding to the token's directory, and a warning if the token will allow less than it states. Both may be "".
 
     Without `cross`, also print the junctions at which the token stops.
     """
@@ -168,17 +175,37 @@ def _check_against_grant(token: Token, target: str, addresses: Sequence[str], *,
                 ]
 
             if token.issuer != token.limit.name and not any(grant.role is Role.ADMIN for grant in live_grants(token.issuer)):
-                return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is not"
+                return (
+                    "",
+                    f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is not",
+                )
             live = live_grants(token.limit.name)
             if not cross:
                 junction.report_skipped("the token", junction.below(client, token.limit.volume, token.limit.path, cross=False))
-            return _narrowing_warning(token, live)
+            directory, warning = _directory(client, token.limit)
+            return directory, _narrowing_warning(token, live) or warning
     # The junction is not followed automatically, because renewing the token must also work while the servers are unreachable.
     except BelowJunction as error:
         message = f"this directory is in an attached volume; create the token for {error.translate(target)}, and mount that URL"
         raise ClientError(message, exit_code=ExitCode.USAGE) from error
     except ClientError as error:
-        return f"the token was not compared with its grant (--offline skips this): {error}"
+        return "", f"the token was not compared with its grant (--offline skips this): {error}"
+
+
+def _directory(client: AdminClient, limit: Grant) -> tuple[str, str]:
+    """Return the binding to a token's directory, or else a warning."""
+    try:
+        fields = attr.parse(client.inode_info(limit.volume, path=limit.path).attr).fields
+    except ClientError as error:
+        if error.errno == errno.ENOENT:
+            return (
+                "",
+                "there is no such directory, and a token covers none that is created after it; create the directory first",
+            )
+        if error.exit_code == ExitCode.DENIED:  # the token may be wider than its grant, which has its own binding
+            return "", ""
+        raise
+    return binding.to(fields.ino, fields.btime_ns), ""
 
 
 def _narrowing_warning(token: Token, live: Sequence[Grant]) -> str:

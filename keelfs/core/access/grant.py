@@ -1,7 +1,7 @@
 """A grant gives an identity a role. A mount grant also says where, how and as which users (docs/concepts/grants.md).
 
 A grant has one encoding, a JSON object with the fields that differ from their defaults. The state, the log, the admin port and
-tokens all use it.
+tokens all use it. Only the state and the log have the grant's binding (metaserver/access/binding.py).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import ipaddress
 import json
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from keelfs.core.errors import FsError
@@ -24,6 +24,7 @@ ALL_VOLUMES: Final = "*"
 #: Names of nodes have this prefix, so that a client can never pass for a node.
 NODE: Final = "node:"
 NAME: Final = re.compile(r"(node:)?[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
+BINDING: Final = re.compile(r"awaited|gone|<\d{1,20}|\d{1,20}\.-?\d{1,20}", re.ASCII)
 NAME_BYTES_MAX: Final = len(NODE) + 32
 DEPTH_MAX: Final = 15
 USERS_MAX: Final = 256
@@ -59,6 +60,7 @@ class Grant:
     expires_s: int = 0  # since the epoch; 0: never
     snapshots: bool = False  # may create, delete and hold snapshots inside `path`; implied if `is_plain` is true
     barring: tuple[int, ...] = ()  # for a delegated session: groups that can only take access away (see Cred)
+    binding: str = field(default="", compare=False)  # which directory `path` means; it is not one of the terms
 
     @property
     def subject(self) -> tuple[Role, str, bytes]:
@@ -109,6 +111,7 @@ def intersect(grant: Grant, limit: Grant) -> Grant | None:
     return replace(
         grant,
         path=max(grant.path, limit.path, key=len),
+        binding=limit.binding if len(limit.path) >= len(grant.path) else grant.binding,
         mode=limit.mode if grant.mode.includes(limit.mode) else grant.mode,
         users=users,
         groups=groups,
@@ -128,14 +131,20 @@ def _common(allowed: tuple[int, ...], limit: tuple[int, ...]) -> tuple[int, ...]
 
 
 def to_fields(grant: Grant) -> dict[str, Any]:
-    """Convert a grant to a JSON object, omitting the fields that have their default values."""
-    json_fields = {field.name: value for field in fields(grant) if (value := getattr(grant, field.name)) != field.default}
+    """Convert a grant to a JSON object, omitting its binding and the fields that have their default values."""
+    terms = [term for term in fields(grant) if term.compare]
+    json_fields = {term.name: value for term in terms if (value := getattr(grant, term.name)) != term.default}
     return json_fields | ({"path": grant.path.decode("utf-8", "surrogateescape")} if grant.path else {})
 
 
 def encode(grant: Grant) -> str:
     """Encode a grant as JSON text, in ASCII and on one line."""
     return json.dumps(to_fields(grant), separators=(",", ":"))
+
+
+def encode_bound(grant: Grant) -> str:
+    """Like `encode`, with the binding."""
+    return json.dumps(to_fields(grant) | ({"binding": grant.binding} if grant.binding else {}), separators=(",", ":"))
 
 
 def decode(text: str | bytes) -> Grant:
@@ -153,11 +162,11 @@ def from_fields(json_fields: object) -> Grant:
     if not isinstance(json_fields, dict) or not {"name", "role"} <= json_fields.keys() <= _READERS.keys():
         raise _invalid(f"it needs a name and a role, and may only have the fields {', '.join(_READERS)}")
     values = {}
-    for field, value in json_fields.items():
+    for name, value in json_fields.items():
         try:
-            values[field] = _READERS[field](value)
+            values[name] = _READERS[name](value)
         except ValueError as error:
-            raise _invalid(f"{field}: {str(error)[:200]}") from error
+            raise _invalid(f"{name}: {str(error)[:200]}") from error
     grant = Grant(**values)
     _require_consistent(grant)
     return grant
@@ -201,6 +210,12 @@ def _path(value: object) -> bytes:
     return b"/".join(names)
 
 
+def _binding(value: object) -> object:
+    if not BINDING.fullmatch(_typed(str, value)):
+        raise ValueError("leave it out")
+    return value
+
+
 def _number(value: object, highest: int = _ID_MAX) -> object:
     if not 0 <= _typed(int, value) <= highest:
         raise ValueError(f"use a number from 0 to {highest}")
@@ -233,4 +248,5 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "sessions": _number,
     "networks": lambda value: _list_of(_network, NETWORKS_MAX, value),
     "expires_s": lambda value: _number(value, _YEAR_9999_S),
+    "binding": _binding,
 }

@@ -2,6 +2,8 @@
 
     GRANTS    version u8 | one line for each grant of the identity (grant.py)
 
+The version is 2 if a grant has a binding, and otherwise 1.
+
 A new cluster needs an administrator, so the identity `admin` has the role admin as long as the state has no record for it. When
 its last grant is revoked, an empty record remains, so that this default does not apply again.
 """
@@ -24,6 +26,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 FIRST_ADMIN: Final = Grant("admin", Role.ADMIN)
 GRANTS_MAX: Final = 64  # per identity
 EMPTY: Final = b"\x01"
+_BOUND: Final = b"\x02"
 
 
 @lru_cache(4096)
@@ -33,7 +36,7 @@ def decode(key: bytes, value: bytes) -> tuple[Grant, ...]:
         decoded = tuple(map(grants.decode, value[1:].splitlines()))
     except FsError as error:
         raise CorruptState(f"the grants of {key[1:]!r} cannot be read: {error.detail}") from error
-    if value[:1] != EMPTY or any(keys.grants(grant.name) != key for grant in decoded):
+    if value[:1] not in (EMPTY, _BOUND) or any(keys.grants(grant.name) != key for grant in decoded):
         raise CorruptState(f"the grants of {key[1:]!r} have an unknown format, or belong to another identity")
     return decoded
 
@@ -67,10 +70,12 @@ def all_grants(txn: ReadTxn) -> Iterator[Grant]:
 def add(txn: WriteTxn, _ctx: Context, op: AddGrant) -> Result:
     """Add a grant, or replace the grant with the same subject, in which case the result has `existed` set.
 
-    Raises EINVAL if the grant is invalid, and E2BIG if the identity has too many.
+    Raises EINVAL if the grant is invalid, E2BIG if the identity has too many, and ENOENT if `replaces_json` is not stored.
     """
     new = grants.decode(op.grant_json)
     old = of_name(txn, new.name)
+    if op.replaces_json and op.replaces_json not in map(grants.encode_bound, old):
+        raise FsError(errno.ENOENT, f"the grant of {new.name} has changed")
     others = [grant for grant in old if grant.subject != new.subject]
     if len(others) >= GRANTS_MAX:
         raise FsError(errno.E2BIG, f"{new.name} has {GRANTS_MAX} grants, which is the limit; revoke one, or use tokens")
@@ -93,7 +98,8 @@ def revoke(txn: WriteTxn, _ctx: Context, op: RevokeGrant) -> Result:
 
 def _store(txn: WriteTxn, name: str, new_grants: list[Grant]) -> None:
     if new_grants or name == FIRST_ADMIN.name:
-        lines = [grants.encode(grant) for grant in sorted(new_grants, key=lambda grant: grant.subject)]
-        txn.put(keys.grants(name), EMPTY + "\n".join(lines).encode())
+        lines = [grants.encode_bound(grant) for grant in sorted(new_grants, key=lambda grant: grant.subject)]
+        version = _BOUND if any(grant.binding for grant in new_grants) else EMPTY
+        txn.put(keys.grants(name), version + "\n".join(lines).encode())
     else:
         txn.delete(keys.grants(name))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from keelfs.core import entry as ops
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
+from keelfs.metaserver.access.binding import AWAITED
+from keelfs.metaserver.access.directories import has_directory
 from keelfs.tls.certificates import make_missing
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.servers.stream_peer import Harness, Peer, serving
@@ -40,7 +43,8 @@ class Site:
     async def grant(self, name: str, role: Role = Role.MOUNT, **terms: Any) -> None:
         """Add a grant. A mount grant applies to the volume "vol", unless `terms` names another."""
         terms = {"volume": "vol"} | terms if role is Role.MOUNT else terms
-        await self.apply(ops.AddGrant(grants.encode(Grant(name, role, **terms))))
+        grant = Grant(name, role, **terms)
+        await self.apply(ops.AddGrant(grants.encode_bound(replace(grant, binding=AWAITED) if has_directory(grant) else grant)))
 
     async def revoke(self, name: str) -> None:
         await self.apply(ops.RevokeGrant(name))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -133,3 +134,12 @@ def test_refusals_are_all_counted_and_logged_at_a_bounded_rate() -> None:
         policy.note_refusal(RemoteCaller("eve"), "unlink", "no")
         assert lines[-1]["refusals"] == 1001
     assert (policy.refusals.total(), len(policy.refusals)) == (3001, policies.NAMES_COUNTED_MAX + 1)
+
+
+def test_a_late_binding_does_not_bring_a_revoked_or_replaced_grant_back() -> None:
+    team = Grant("team", Role.MOUNT, "vol", b"team")
+    store = store_with(replace(team, sessions=1))
+    late = ops.AddGrant(grants.encode_bound(replace(team, binding="5.7")), grants.encode(team))
+    assert apply(store, late).errno == errno.ENOENT
+    apply(store, ops.RevokeGrant("team"))
+    assert (apply(store, late).errno, grant_table.of_name(store, "team")) == (errno.ENOENT, ())

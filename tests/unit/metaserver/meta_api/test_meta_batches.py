@@ -143,6 +143,8 @@ async def test_a_batch_checks_a_grant_once_and_the_next_batch_again(
         assert review.call_count == 2
         await meta.Rename("team", new_path="former")
         await meta.MkDir("team")
+        assert await team.errnos(*[{"lookup": {"path": "team/f0"}}] * 2) == [errno.EACCES] * 2
+        await site.grant("team", path=b"team")
         assert await team.errnos(*[{"lookup": {"path": "team/f0"}}] * 2) == [errno.ENOENT] * 2
 
 

@@ -77,6 +77,7 @@ async def test_the_request_id_of_a_token_stays_valid_when_the_directory_of_its_g
             await meta.Rename("team/f", new_path="teammate/g")
         else:
             await meta.Rename("team", new_path="teammate", exchange=True)
+            await site.grant("team", path=b"team")
         assert await token.SetAttr(inode=inode, mode="777", request_id="1") == first
         assert (await meta.GetAttr(inode=inode)).attributes.mode == "0600"
 
@@ -154,6 +155,8 @@ async def test_meta_calls_notice_a_replaced_directory_or_revoked_grant_immediate
         await meta.Rename("team", new_path="archive")
         await refused(team.names("team"), errno.ENOENT)
         await meta.MkDir("team")
+        await refused(team.names("team"), errno.EACCES)
+        await site.grant("team", path=b"team")
         assert await team.names("team") == []
         await site.revoke("team")
         await refused(team.names("team"), errno.EACCES)
