@@ -4835,6 +4835,8 @@ class MemberStatus(_message.Message):
     LAG_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
+    INDEX_APPLIED_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the node."""
     incarnation: _builtins.str
@@ -4855,6 +4857,10 @@ class MemberStatus(_message.Message):
     """The number of log entries that it lacks. Only the leader sets this."""
     unfit: _builtins.bool
     """Whether it should not take over the leadership, because it is silent, slow or full."""
+    index_applied: _builtins.int
+    """The index up to which it has applied the log, by its own report. Only the leader sets this for other members."""
+    behind: _builtins.bool
+    """Whether it has not yet applied what the leader's log held two seconds ago. Only the leader sets this."""
     @_builtins.property
     def image(self) -> Global___ImageProgress:
         """Set while the member waits for a state image. Only the leader sets this."""
@@ -4873,10 +4879,12 @@ class MemberStatus(_message.Message):
         lag: _builtins.int = ...,
         image: Global___ImageProgress | None = ...,
         unfit: _builtins.bool = ...,
+        index_applied: _builtins.int = ...,
+        behind: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "image", b"image", "incarnation", b"incarnation", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "unfit", b"unfit", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "behind", b"behind", "client", b"client", "image", b"image", "incarnation", b"incarnation", "index_applied", b"index_applied", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "unfit", b"unfit", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
