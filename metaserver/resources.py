@@ -11,6 +11,7 @@ from keelfs.metaserver.activity.totals import NodeTotals
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.node_time import NodeTime
+from keelfs.metaserver.pace import Pace
 from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.replication import NodeReplicator
 from keelfs.metaserver.session.admin_calls import AdminCalls
@@ -45,6 +46,7 @@ class ServerResources:
     totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
     vitals: Vitals = field(default_factory=Vitals)
+    pace: Pace = field(default_factory=Pace)
     admin_calls: AdminCalls = field(default_factory=AdminCalls)
     restart: Restart = field(default_factory=Restart)
 

@@ -451,9 +451,10 @@ class Server:
             await self._report_health()
 
     async def _report_health(self) -> None:
-        await self._health.set_status(
-            clients=self.leader_state is not None, admin=health.is_caught_up(self._replicator.status())
-        )
+        status, pace = self._replicator.status(), self.resources.pace
+        leads = self.leader_state is not None
+        pace.sample(status, self.resources.clock(), serves_as_leader=leads)
+        await self._health.set_status(clients=leads, admin=health.is_caught_up(status, pace))
 
     def _on_marked(self, index: int, payload: bytes) -> None:
         self._verification.marked(index, payload)

@@ -109,6 +109,7 @@ class ReplicatorStatus:
     index_applied: int
     log_first: int  # first index still in the log
     log_bytes: int
+    index_announced: int = 0  # the highest commit index that a leader has sent, even if this log ends before it
 
 
 class Replicator(Protocol):
@@ -264,3 +265,4 @@ class PeerProgress:
     image: ImageProgress | None = None  # only while this node leads
     unfit: bool = False  # the peer should not take over the leadership from this node
     machine: int = 0  # as of its last connection; 0 if unknown
+    index_applied: int | None = None  # as the peer has last reported it; only while this node leads

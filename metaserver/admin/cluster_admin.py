@@ -69,7 +69,8 @@ class ClusterAdmin(AdminPortService):
         leader = self._leadership.leader
         progress = dict(cluster.progress())
         name = self._resources.config.name or members[0].name  # a single server may have no configured name
-        progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
+        progress[name] = PeerProgress(reachable=True, match_index=log.index_last, index_applied=log.index_applied)
+        due = self._resources.pace.index_due(log, self._resources.clock())
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
         reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
@@ -89,6 +90,8 @@ class ClusterAdmin(AdminPortService):
                 unfit=peer.unfit,
                 match_index=peer.match_index,
                 lag=max(log.index_last - peer.match_index, 0) if reply.leader == name else 0,  # only the leader can tell
+                index_applied=peer.index_applied,
+                behind=reply.leader == name and peer.index_applied is not None and peer.index_applied < due,
                 image=peer.image and admin_pb2.ImageProgress(**asdict(peer.image)),
             )
         return reply
@@ -108,8 +111,11 @@ class ClusterAdmin(AdminPortService):
 
     @answering
     async def PromoteMember(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
-        """Make a learner a voter."""
+        """Make a learner a voter. Raft checks that it has the log, but it must also have applied it."""
         self._leader_state()
+        if any(peer.name == request.name and peer.behind and not peer.voter for peer in self.members().members):
+            message = f"node {request.name!r} has not applied the log yet; wait until it has caught up"
+            raise AdminError(errno.EBUSY, "refused", message)
         return await self._change(
             "promoted", request.name, lambda current: membership.promote(current, request.name), request.force
         )

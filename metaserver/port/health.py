@@ -1,7 +1,7 @@
 """The gRPC health service, which reports whether a node serves clients and whether it can be administered.
 
-The service "" is SERVING only on the leader. Meta and Admin are SERVING on every node that knows a leader and has applied
-nearly all entries that it knows to be committed.
+The service "" is SERVING only on the leader. Meta and Admin are SERVING on every node that knows a leader and keeps up
+with its log (pace.py).
 """
 
 from __future__ import annotations
@@ -12,25 +12,24 @@ from typing import Any, Final
 
 from grpc_health.v1 import health, health_pb2
 
+from keelfs.metaserver.pace import Pace
 from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.raft.api import ReplicatorStatus
 
 INTERVAL_S: Final = 0.25
-#: How many entries a healthy node may lag: a second or two under load.
-LAG_MAX: Final = 10_000
 
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
 _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-def is_caught_up(status: ReplicatorStatus) -> bool:
+def is_caught_up(status: ReplicatorStatus, pace: Pace) -> bool:
     """Whether the node takes part in the cluster: there is a leader, and its state is nearly up to date with the log."""
-    return status.leader is not None and status.index_committed - status.index_applied <= LAG_MAX
+    return status.leader is not None and pace.keeps_up
 
 
-def can_vote(status: ReplicatorStatus) -> bool:
+def can_vote(status: ReplicatorStatus, pace: Pace) -> bool:
     """Whether the node counts for the majority now, so that another one may be stopped."""
-    return is_caught_up(status) and status.role in ("leader", "follower")
+    return is_caught_up(status, pace) and status.role in ("leader", "follower")
 
 
 class _HealthServicer(health.aio.HealthServicer):  # type: ignore[misc]

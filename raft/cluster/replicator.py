@@ -229,6 +229,8 @@ class ClusterReplicator:
             timing=options.timing,
             flow=options.flow,
         )
+        # Otherwise the leader of an idle cluster would not learn how far a restarted node is.
+        self._node.applied(state.index_applied, state.digest)
         self._node.fitness.may_resign = lambda: self.before_handover() is None
 
     async def _close(self) -> None:
@@ -317,6 +319,7 @@ class ClusterReplicator:
             index_applied=self._state.index_applied,
             log_first=raft_log.first_index,
             log_bytes=raft_log.size_bytes,
+            index_announced=node.announced_commit,
         )
 
     # -- api.ClusterControl ----------------------------------------------------------------------------------------------------
@@ -403,6 +406,7 @@ class ClusterReplicator:
                 self._images.progress(peers[name].catch_up if name in peers else None),
                 self._node.is_unfit(name),
                 self._transport.machines.get(name, 0),
+                peers[name].applied if name in peers else None,
             )
             for name in [member.name for member in self._events.membership.members]
             if name != self._options.name

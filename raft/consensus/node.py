@@ -745,6 +745,7 @@ class RaftNode(Resignation):
         if message.term > self.term:
             self._follow(message.term, sender)
         self._note_leader_contact(sender)
+        self.announced_commit = max(self.announced_commit, message.index)
         offered = ImageMeta(message.index, message.index_term, message.size, message.checksum)
         if offered.index <= self.commit_index:
             # This node already has everything in the image, and installing it could roll the state back. Report it as

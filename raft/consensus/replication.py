@@ -56,6 +56,7 @@ class Replication(Elections):
         self._confirmed_round = 0  # leader: the newest round that a majority has answered
         self._received_round = (0, 0)  # follower: a term, and the newest round received in it
         self._leader_commit = 0  # follower: the leader's commit index, capped at the last entry known to match
+        self.announced_commit = 0  # follower: the same without that cap
         # leader: the tokens that identify pending proposals to their callers, by index.
         self._tokens: dict[int, object] = {}
         self._reply: AppendReply | None = None  # follower: sent after the sync
@@ -206,6 +207,7 @@ class Replication(Elections):
         # be the round of the last message.
         term, newest = self._received_round
         self._received_round = (self.term, max(newest, message.round) if term == self.term else message.round)
+        self.announced_commit = max(self.announced_commit, message.commit)
         match = self._append_from_leader(message)
         if match is None:
             self._reply = AppendReply(self.term, False, self._rejection_hint(message.prev_index), self._received_round[1])

@@ -22,7 +22,8 @@ from keelfs.csi.meta import backups, issuing, membership, setup
 from keelfs.csi.meta.issuing import Secrets, WantedSecrets, issue
 from keelfs.csi.meta.sites import MirrorValues, SiteValues
 from keelfs.csi.secret import Secret
-from keelfs.metaserver.port.health import LAG_MAX, can_vote
+from keelfs.metaserver.pace import Pace
+from keelfs.metaserver.port.health import can_vote
 from keelfs.raft.api import ReplicatorStatus
 from keelfs.tls import certificates
 
@@ -274,11 +275,13 @@ def test_a_node_keeps_its_data_unless_its_join_was_interrupted(prepare_alone: Ca
     ("role", "leader", "behind", "ready"),
     [
         ("leader", "a", 0, True),
-        ("follower", "a", LAG_MAX, True),
-        ("follower", "a", LAG_MAX + 1, False),
+        ("follower", "a", 0, True),
+        ("follower", "a", 1, False),
         ("follower", None, 0, False),
         ("learner", "a", 0, False),
     ],
 )
 def test_a_pod_is_ready_when_it_counts_for_the_majority(role: str, leader: str | None, behind: int, ready: bool) -> None:
-    assert can_vote(ReplicatorStatus(role, 1, leader, behind, behind, 0, 0, 0)) is ready
+    status, pace = ReplicatorStatus(role, 1, leader, behind, behind, 0, 0, 0), Pace()
+    pace.sample(status, 0.0)
+    assert can_vote(status, pace) is ready

@@ -343,6 +343,8 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
         fields |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
     # A node that was down receives the log in seconds, but may need minutes to apply it, and cannot serve until then.
     lag = member.lag + max(status.index_committed - status.index_applied, 0)
+    if not answers and member.behind:
+        lag += max(member.match_index - member.index_applied, 0)
     return NodeView(
         **fields, answers=answers, why=reason, reachable=has_leader and member.reachable, lag=lag if has_leader else None
     )

@@ -149,11 +149,14 @@ class GroupKeeper(threading.Thread):
                 self._ending.wait(_FAST_POLL_S if is_recent and not is_settled else POLL_S)
 
     def _watch_vote(self) -> None:
+        has_counted = False
         while self.process is not None and self._settings.peer and not self._ending.is_set():
             layout = self._first.layout
             if layout.role(self._group) and time.monotonic() >= self._next_vote_check_s:
                 try:
-                    self.is_vote_missing = not group_rules.counts_for_quorum(self._settings.name, self._leader_view(layout))
+                    view = self._leader_view(layout)
+                    has_counted = group_rules.counts_for_quorum(self._settings.name, view, has_counted=has_counted)
+                    self.is_vote_missing = not has_counted
                     self._next_vote_check_s = 0.0 if self.is_vote_missing else time.monotonic() + _VOTE_RECHECK_S
                 except ClientError:
                     self.is_vote_missing = False  # a lost group must not take the others out of service

@@ -23,7 +23,6 @@ from keelfs.admin.node.joining import PROMOTION_LAG_MAX, find
 from keelfs.base.retry import RetryPolicy
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
-from keelfs.metaserver.port.health import LAG_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,6 +34,8 @@ STEADY_S: Final = 10.0
 CHOSEN_S: Final = 900.0
 DEPARTED_S: Final = 3600.0
 _STEADY: Final = RetryPolicy(STEADY_S, CHOSEN_S)
+#: How many entries a healthy node may lack: a second or two under load.
+_LAG_MAX: Final = 10_000
 
 
 def desired_members(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool]:
@@ -52,9 +53,7 @@ def surplus(nodes: Sequence[str], first: Mapping[str, bool], leader_view: admin_
     a learner.
     """
     desired = desired_members(nodes, first)
-    healthy = {
-        member.name for member in leader_view.members if member.voter and member.reachable and member.lag <= PROMOTION_LAG_MAX
-    }
+    healthy = {member.name for member in leader_view.members if _is_ready(member)}
     is_complete = healthy >= {*nodes, *(name for name, votes in desired.items() if votes)}
     for member in sorted(leader_view.members, key=lambda member: member.name == leader_view.leader):
         if is_complete and member.name in first and (member.name not in desired or member.voter > desired[member.name]):
@@ -72,10 +71,20 @@ def moved_peers(group: int, first: Sequence[Member], local_view: admin_pb2.Membe
     }
 
 
-def counts_for_quorum(name: str, leader_view: admin_pb2.MembersReply) -> bool:
-    """Whether the node counts for the group's majority, as its leader sees it."""
+def counts_for_quorum(name: str, leader_view: admin_pb2.MembersReply, *, has_counted: bool = False) -> bool:
+    """Whether the node counts for the group's majority, as its leader sees it.
+
+    It must catch up first. Once it `has_counted`, a moment of heavy load does not end that.
+    """
     member = find(leader_view, name)
-    return member is not None and member.voter and member.reachable and member.lag <= LAG_MAX and not member.HasField("image")
+    if member is None or member.HasField("image") or (member.behind and not has_counted):
+        return False
+    return member.voter and member.reachable and member.lag <= _LAG_MAX
+
+
+def _is_ready(member: admin_pb2.MemberStatus) -> bool:
+    """Whether a member can take the place of another."""
+    return member.voter and member.reachable and member.lag <= PROMOTION_LAG_MAX and not member.behind
 
 
 class Departures:

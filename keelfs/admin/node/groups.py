@@ -154,8 +154,13 @@ def _membership_gap(nodes: Sequence[str], first: admin_pb2.MembersReply, group_v
         member = joining.find(group_view, name)
         if name in awaited and (member is None or not member.reachable):
             return f"node {name} has not joined"
-        if name in awaited and member is not None and member.voter < votes:
-            return joining.image_text(name, member.image) if member.HasField("image") else f"node {name} has no vote yet"
+        if name in awaited and member is not None and votes:
+            if member.HasField("image"):
+                return joining.image_text(name, member.image)
+            if member.behind:
+                return f"node {name} has applied the log only up to entry {member.index_applied}"
+            if not member.voter:
+                return f"node {name} has no vote yet"
     leaving = "" if node else group_rules.surplus(nodes, roles, group_view)
     return leaving and f"node {leaving} has not left"
 

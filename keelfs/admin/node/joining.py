@@ -9,12 +9,14 @@ import errno
 import math
 import re
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import node_grant
+from keelfs.base.addresses import hosts_of
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.resolver import is_same_address, resolver
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,6 +50,7 @@ def add_member(leader: AdminClient, directory: Path, settings: NodeSettings) -> 
     from keelfs.admin.node import node_directory  # imports the whole server, which `promote` does not need
 
     cluster = leader.members()
+    _require_own_address(cluster, settings)
     is_new = not node_directory.is_node(directory)
     identity = node_directory.join(directory, settings, cluster.cluster_id)
     existing = find(cluster, settings.name)
@@ -68,6 +71,18 @@ def add_member(leader: AdminClient, directory: Path, settings: NodeSettings) -> 
         raise
 
 
+def _require_own_address(cluster: admin_pb2.MembersReply, settings: NodeSettings) -> None:
+    """Refuse a name for the peer address of another member, or the reverse. The leader compares only their spellings."""
+    others = [member for member in cluster.members if member.name != settings.name]
+    resolver.learn(hosts_of(settings.peer_address, *(member.peer for member in others)))
+    for member in others:
+        if member.peer != settings.peer_address and is_same_address(member.peer, settings.peer_address):
+            message = (
+                f"the peer address {settings.peer_address} belongs to node {member.name}, at {member.peer}; choose another"
+            )
+            raise ClientError(message, exit_code=ExitCode.USAGE, errno=errno.EINVAL)
+
+
 def promote(
     leader: AdminClient,
     name: str,
@@ -77,27 +92,29 @@ def promote(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after `timeout_s`
-    without progress."""
+    """Make a learner a voter as soon as it has caught up, or wait until a connected voter has.
+
+    Raises ClientError, with exit code UNAVAILABLE after `timeout_s` without progress.
+    """
     deadline_s = clock() + timeout_s
     known_by_s = clock() + MEMBER_VISIBLE_S
     reported_kind, reported_s = "", 0.0
     image, least_lag = None, math.inf
     while True:
-        reply = leader.members(at_leader=True)
-        member = find(reply, name)
+        member = _member_at_leader(leader, name)
         if member is None:
             # Any node may answer, and one that has just started might not know the new member yet.
             if clock() < known_by_s:
                 sleep(_POLL_S)
                 continue
             raise ClientError(f"there is no node {name!r} in the cluster", exit_code=ExitCode.USAGE)
-        if member.voter:
+        if member.voter and not (member.reachable and member.behind):
             return
         obstacle = f"node {name} is not connected yet; start its server if it is not running"
         if member.reachable:
-            obstacle = f"node {name} lacks {member.lag} entries"
-            if member.lag <= PROMOTION_LAG_MAX:
+            lag = member.match_index + member.lag - member.index_applied if member.behind else member.lag
+            obstacle = f"node {name} lacks {lag} entries"
+            if lag <= PROMOTION_LAG_MAX and not member.behind:
                 try:
                     leader.promote_member(name)
                     return
@@ -112,19 +129,28 @@ def promote(
                 image = member.image
                 least_lag = math.inf
                 obstacle = image_text(name, member.image)
-            elif 0 < member.lag < least_lag:
+            elif 0 < lag < least_lag:
                 deadline_s = clock() + timeout_s
-                least_lag = member.lag
+                least_lag = lag
         if clock() >= deadline_s:
-            raise ClientError(
-                f"node {name} made no progress within {timeout_s:g} s: {obstacle}. It stays a learner; try again later",
-                exit_code=ExitCode.UNAVAILABLE,
-            )
+            advice = "Check its disk and network" if member.voter else "It stays a learner; try again later"
+            message = f"node {name} made no progress within {timeout_s:g} s: {obstacle}. {advice}"
+            raise ClientError(message, exit_code=ExitCode.UNAVAILABLE)
         kind = re.split(" lacks |: ", obstacle)[0]
         if kind != reported_kind or clock() >= reported_s + _REPORT_S:
             reported_kind, reported_s = kind, clock()
             notify(f"waiting: {obstacle}")
         sleep(_POLL_S)
+
+
+def _member_at_leader(client: AdminClient, name: str) -> admin_pb2.MemberStatus | None:
+    """Return a member as the leader sees it, because only that knows how far it is. Without a leader, any node answers."""
+    reply = client.members(at_leader=True)
+    if reply.leader not in ("", reply.name):
+        with suppress(ClientError):
+            client.groups(at_leader=True)  # finds the way to the leader
+            reply = client.members(at_leader=True)
+    return find(reply, name)
 
 
 def image_text(name: str, image: admin_pb2.ImageProgress) -> str:

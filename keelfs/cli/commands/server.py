@@ -205,7 +205,7 @@ def _metrics(address: str, is_vote_missing: Callable[[], bool]) -> Metrics:
     @contextlib.asynccontextmanager
     async def serving(node: Server) -> AsyncIterator[None]:
         def is_ready() -> bool:
-            return can_vote(node.resources.replicator.status()) and not is_vote_missing()
+            return can_vote(node.resources.replicator.status(), node.resources.pace) and not is_vote_missing()
 
         async with health.watching(node) as verdict, endpoint.serving(address, (*catalog.SERVER, verdict), node, is_ready):
             yield

@@ -124,6 +124,8 @@ class FakeNode:
                 match_index=cluster.last - lag,
                 lag=lag if leader == self._name else 0,
                 image=cluster.images.get(m.name),
+                index_applied=cluster.last - lag - cluster.unapplied.get(m.name, 0),
+                behind=leader == self._name and bool(cluster.unapplied.get(m.name)),
             )
         return reply
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from keelfs.admin.node import group_keeper, group_rules
+from keelfs.admin.node import group_keeper, group_rules, groups
 from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, LeaderHandover
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.errors import ClientError
@@ -19,12 +19,20 @@ FIRST = {"a": True, "b": True, "c": True, "d": False}
 
 
 def members_reply(members: str, leader: str = "a") -> admin_pb2.MembersReply:
-    """Build node a's view of the members. After a name, ? means learner, ! unreachable, ~ behind, and * unfit."""
+    """Build node a's view. After a name, ? means learner, ! unreachable, ~ behind, * unfit, and ^ still applying."""
     reply = admin_pb2.MembersReply(name="a", leader=leader)
     for word in members.split():
         reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
-        reply.members[-1].unfit = "*" in word
+        reply.members[-1].unfit, reply.members[-1].behind = "*" in word, "^" in word
     return reply
+
+
+def test_a_node_that_still_applies_the_log_is_not_relied_on() -> None:
+    applying = members_reply("a b^ c")
+    assert not group_rules.counts_for_quorum("b", applying)
+    assert group_rules.counts_for_quorum("b", applying, has_counted=True)
+    assert [group_rules.surplus(["a", "b"], FIRST, view) for view in (applying, members_reply("a b c"))] == ["", "c"]
+    assert "node b has applied the log only" in groups._membership_gap((), members_reply("a b c"), applying, "b")
 
 
 @pytest.mark.parametrize("missing", ["a", "a b?", "a b!", "a b~"])

@@ -130,6 +130,18 @@ def test_a_learner_is_promoted_when_it_has_started_and_caught_up() -> None:
     assert cluster.membership.voters == {"n1", "n2"}
 
 
+@pytest.mark.parametrize("is_voter", [False, True])
+def test_promotion_waits_until_the_node_has_applied_the_log_that_it_holds(is_voter: bool) -> None:
+    cluster = FakeCluster.of("n1", "n2") if is_voter else FakeCluster.of("n1", learners=("n2",))
+    cluster.unapplied = {"n2": 900}
+    steps = {8: lambda: cluster.unapplied.update(n2=500), 16: cluster.unapplied.clear}  # the first one restarts the timeout
+    assert promote_n2(cluster, steps) == ["waiting: node n2 lacks 900 entries"]
+    assert (cluster.membership.voters, cluster.unapplied) == ({"n1", "n2"}, {})
+    cluster.unapplied = {"n2": 900}
+    with pytest.raises(ClientError, match="no progress within 10 s: node n2 lacks 900 entries"):
+        promote_n2(cluster, {})
+
+
 def test_promoting_a_voter_returns_immediately() -> None:
     assert promote_n2(FakeCluster.of("n1", "n2"), {}) == []
 
