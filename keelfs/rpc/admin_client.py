@@ -27,11 +27,9 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from keelfs.base import dialing, pods
-from keelfs.base.addresses import hosts_of
+from keelfs.base import pods
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.resolver import resolver
 from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure, port_advice
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
@@ -41,7 +39,6 @@ from keelfs.protocol.access_calls import AccessCalls
 from keelfs.protocol.cursors import NODES_KEY, refusal_of
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protocol.grpc_errors import is_interruption, is_unsent, trailers_of
-from keelfs.protocol.grpc_target import grpc_target
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -54,6 +51,7 @@ from keelfs.protos import (
     raft_pb2,
     referral,
 )
+from keelfs.rpc.node_channels import NodeChannels
 from keelfs.rpc.node_search import NodeSearch
 
 T = TypeVar("T")
@@ -62,11 +60,8 @@ ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0
 _LONG_TIMEOUT_S: Final = 3600.0
 _TREE_TIMEOUT_S: Final = math.inf  # for calls whose time grows with the number of files. Keepalives notice a dead node
-_CONNECT_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.2
 _HOPS_MAX: Final = 8
-_MESSAGE_BYTES_MAX: Final = 96 << 20
-KEEPALIVE_MS: Final = 10_000
 #: A node that runs sends its readers a message every two seconds, or an error after 10 s without a majority.
 WATCH_SILENT_MAX_S: Final = 15.0
 
@@ -142,12 +137,7 @@ class AdminClient(FileCalls, AccessCalls):
         self.election_s = 0.0 if hurried else ELECTION_S  # for how long a call waits for a leader
         self._timeout_s = timeout_s
         self._access = ConnectionSecurity(tls.context() if tls is not None else None, insecure)
-        self._channels: dict[str, grpc.Channel] = {}
-        self._ips: dict[str, tuple[str, ...]] = {}  # by node: the addresses for its channel, the first of which has accepted
-        self._set_aside: dict[tuple[str, tuple[str, ...]], grpc.Channel] = {}  # by node and addresses, until their next turn
-        self._lookups_s = 0.0  # the time spent on waiting for name servers
-        self._channel_certificates: object = None
-        self._old_channels: list[grpc.Channel] = []  # made with older certificates; streams may still use them
+        self._channels = NodeChannels(self._access)
         self._leader = ""  # the address of the leader, or of the node that relays to it
         self._relays_until_s = 0.0
         self._verified_nodes: set[str] = set()  # nodes that have answered, so their certificates are fine
@@ -158,8 +148,7 @@ class AdminClient(FileCalls, AccessCalls):
     def close(self) -> None:
         for client in self._groups.values():
             client.close()
-        for channel in (*self._old_channels, *self._set_aside.values(), *self._channels.values()):
-            channel.close()
+        self._channels.close()
 
     def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False, timeout_s: float = 0.0) -> AdminClient:
         """Return a new client for another cluster or Raft group, with the same certificate."""
@@ -546,7 +535,7 @@ class AdminClient(FileCalls, AccessCalls):
             stream = None
             try:
                 self._check_reachable(node)
-                stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(search.request, **self._options(None))
+                stream = changelog_pb2_grpc.ChangelogStub(self._channels.get(node)).Watch(search.request, **self._options(None))
                 for batch in self._unless_silent(node, stream):
                     search.note_message(batch)
                     yield batch
@@ -778,14 +767,14 @@ class AdminClient(FileCalls, AccessCalls):
         Raises ClientError when another round would be pointless. With `may_be_stale`, a broken connection gets one more round,
         because gRPC may notice only now that a node has restarted.
         """
-        until_s = time.monotonic() - self._lookups_s + self.election_s
+        until_s = time.monotonic() - self._channels.lookups_s + self.election_s
         while True:
             failures: list[_NotHere] = []
             yield failures
             until_s += sum(failure.worked_s for failure in failures)
             if not (may_be_stale and any(_BROKEN_CONNECTION_TEXT in str(failure) for failure in failures)):
                 retryable = [failure for failure in failures if failure.leader is not None]
-                if not retryable or time.monotonic() - self._lookups_s > until_s:
+                if not retryable or time.monotonic() - self._channels.lookups_s > until_s:
                     raise (retryable or failures)[-1].error
                 time.sleep(_RETRY_DELAY_S)
             may_be_stale = False
@@ -799,7 +788,7 @@ class AdminClient(FileCalls, AccessCalls):
         """
         self._check_reachable(node)
         service, _, name = method.rpartition(".")
-        call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
+        call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channels.get(node)), name)
         began_s = time.monotonic()
         try:
             self._probe(node, min(timeout_s or math.inf, self._timeout_s))
@@ -822,25 +811,18 @@ class AdminClient(FileCalls, AccessCalls):
             elif may_resend and failure.leader is None:
                 self._try_last(node)  # or each call of a command would wait for a node that hangs
             if failure.leader == "" or (may_resend and failure.leader is None):
-                self._try_other_ip(node)
+                self._channels.try_other_ip(node)
             if failure.leader is not None or may_resend:
                 raise failure from error
             raise failure.error from error
         self._verified_nodes.add(node)
         return reply
 
-    def _try_other_ip(self, node: str) -> None:
-        """Begin the next call at another address of the node's name, if it has one. That may be another node."""
-        if len(ips := self._ips.get(node, ())) > 1:
-            resolver.note_attempt(parse_address(node).host, ips[0], has_failed=True)
-            if (channel := self._channels.pop(node, None)) is not None:  # streams may still use it
-                self._set_aside[node, ips] = channel
-
     def _probe(self, node: str, timeout_s: float) -> None:
         """Raise ClientError if a node runs 0.4.0. Each node is asked once. Raises grpc.RpcError."""
         try:
             if node not in self._probed_nodes:
-                method: Any = self._channel(node).unary_unary(releases.PROBE)
+                method: Any = self._channels.get(node).unary_unary(releases.PROBE)
                 method(b"", **self._options(timeout_s))
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
@@ -850,58 +832,22 @@ class AdminClient(FileCalls, AccessCalls):
         self._probed_nodes.add(node)
 
     def _check_reachable(self, node: str) -> None:
-        """Raise _NotHere unless `node` accepts TCP connections. gRPC would need 20 s to detect that it does not."""
-        if node in self._channels:
-            return
-        address = parse_address(node)
-        began_s = time.monotonic()
-        resolver.prefetch(host for host in hosts_of(*self.addresses) if not resolver.known(host))  # all at once
+        """Raise _NotHere unless `node` has a channel, or accepts TCP connections."""
         try:
-            ips = resolver.resolve(address.host)
+            if not (ips := self._channels.needs_check(node, self.addresses)):
+                return
         except OSError as error:
             # Check the host name before the TLS settings. A mistyped path is parsed as a host name, and advice about TLS would
             # mislead.
-            message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
-            if error.errno == socket.EAI_AGAIN:
-                message = (
-                    f"cannot find the host {address.host!r}, because no name server answers; check them, or name an IP address"
-                )
+            host, cause = parse_address(node).host, ", and no name server answers" * (error.errno == socket.EAI_AGAIN)
+            message = f"cannot find the host {host!r}{cause}; check the name, or the path if you meant a mountpoint"
             raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
-        finally:
-            self._lookups_s += time.monotonic() - began_s
-        if (reason := self._access.refusal(address)) is not None:
+        if (reason := self._access.refusal(parse_address(node))) is not None:
             raise _NotHere(ClientError(f"{node}: {reason}", exit_code=ExitCode.DENIED), None)
-        dial = dialing.Dial(address.host, address.port, ips)
         try:
-            dial.open(_CONNECT_S).close()
+            self._channels.check(node, ips)
         except OSError as error:
             raise _NotHere(self._no_server_error(node), None) from error
-        self._ips[node] = tuple(dict.fromkeys((dial.ip, *ips)))
-
-    def _channel(self, node: str) -> grpc.Channel:
-        tls = self._access.tls
-        if tls is not None and (contents := tls.contents()) != self._channel_certificates:
-            self._old_channels += (*self._channels.values(), *self._set_aside.values())
-            self._channels, self._set_aside, self._channel_certificates = {}, {}, contents
-        if node not in self._channels and (channel := self._set_aside.pop((node, self._ips[node]), None)) is not None:
-            self._channels[node] = channel
-        if node not in self._channels:
-            target, authority = grpc_target(str(parse_address(node)), self._ips[node])
-            options = [
-                authority,
-                ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
-                ("grpc.enable_http_proxy", 0),
-                releases.OPTION,
-                ("grpc.keepalive_time_ms", KEEPALIVE_MS),  # a waiting stream notices that the node is gone
-                ("grpc.keepalive_timeout_ms", KEEPALIVE_MS),
-                ("grpc.min_reconnect_backoff_ms", KEEPALIVE_MS),  # this also limits how long connecting may take, including TLS
-            ]
-            self._channels[node] = (
-                grpc.insecure_channel(target, options=options)
-                if tls is None
-                else grpc.secure_channel(target, grpc.ssl_channel_credentials(*tls.contents()), options=options)
-            )
-        return self._channels[node]
 
     def _no_server_error(self, node: str) -> ClientError:
         advice = (
@@ -917,8 +863,7 @@ class AdminClient(FileCalls, AccessCalls):
         code, details = error.code(), error.details() or ""
         trailers = trailers_of(error)
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
-            if node in self._channels:
-                self._channels.pop(node).close()  # so that the next call checks again whether the node listens
+            self._channels.drop(node)
             return _NotHere(self._unreachable(node, details), None)
         if code is grpc.StatusCode.UNAUTHENTICATED and self._access.tls is not None:
             return _NotHere(admin_port_failure(self._access.tls.files, node, details), None)

@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, policy_pb2
-from keelfs.rpc import admin_client
+from keelfs.rpc import admin_client, node_channels
 from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.waiting import wait_for
@@ -360,7 +360,7 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
 
 
 def test_a_server_that_hangs_is_not_blamed_on_certificates(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_client, "KEEPALIVE_MS", 500)
+    monkeypatch.setattr(node_channels, "KEEPALIVE_MS", 500)
     with socket.create_server(("127.0.0.1", 0)) as listener:  # the kernel accepts the connection
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         with client(address, tls=files(certificates / "ours")) as admin, pytest.raises(ClientError) as refused:

@@ -19,7 +19,7 @@ from keelfs.core.cluster.history import Position
 from keelfs.protocol import cursors
 from keelfs.protocol.cursors import Cursor, EpochEnd, Refusal, WatchRefused
 from keelfs.protos import changelog_pb2
-from keelfs.rpc import admin_client, changes
+from keelfs.rpc import admin_client, changes, node_channels
 from keelfs.rpc.changes import BEGINNING, Changes
 from keelfs.rpc.node_search import NodeSearch
 
@@ -160,7 +160,7 @@ def test_cursors_round_trip_through_text() -> None:
 @pytest.mark.full
 def test_a_client_tries_a_node_that_has_not_answered_last() -> None:
     with socket.create_server(("127.0.0.1", 0)) as hanging, socket.socket() as closed, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admin_client, "KEEPALIVE_MS", 100)
+        patch.setattr(node_channels, "KEEPALIVE_MS", 100)
         closed.bind(("127.0.0.1", 0))
         first, second = [f"127.0.0.1:{each.getsockname()[1]}" for each in (hanging, closed)]
         with closing(admin_client.AdminClient([first, second], insecure=True)) as client:

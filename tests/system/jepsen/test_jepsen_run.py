@@ -49,6 +49,16 @@ def test_a_jepsen_run_that_kills_the_leader_passes_and_cleans_up(home: Path, wor
 
 
 @pytest.mark.full
+def test_a_rolling_restart_passes_while_the_first_name_server_is_dead(home: Path) -> None:
+    env, settings = {**os.environ, "KEELFS_TEST_DIR": str(home)}, Path("/etc/resolv.conf").read_bytes()
+    arguments = ("run", "register", "name-servers", "--seconds", 10, "--seed", 2)
+    process = subprocess.run(command(home, *arguments), env=env, capture_output=True, text=True, timeout=280, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert "the first name server is dead (" in process.stderr
+    assert Path("/etc/resolv.conf").read_bytes() == settings
+
+
+@pytest.mark.full
 def test_a_run_with_volume_moves_finds_a_planted_defect(home: Path) -> None:
     """Two Raft groups, each with its own processes. Finding the defect shows that it is planted in the second group too."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}

@@ -32,7 +32,7 @@ from keelfs.rpc.admin_client import AdminClient
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.name_service import NameService
 from tests.kit.servers.stream_peer import Harness, serving
-from tests.kit.waiting import DEADLINE_S, until
+from tests.kit.waiting import DEADLINE_S, let_pass_async, until
 from tests.unit.metaserver.raft_nodes import Node, add_voter
 from tests.unit.raft import peer_nodes
 
@@ -172,7 +172,9 @@ async def test_a_cluster_fails_over_and_restarts_without_name_servers(nodes: lis
 @pytest.mark.full
 async def test_a_node_is_found_at_the_new_address_of_its_name(nodes: list[Node], name_service: NameService) -> None:
     leader, _, moving = nodes
-    async with contextlib.aclosing(OtherCluster(moving.admin, leader.tls, admin_pb2_grpc.AdminStub)) as other:
+    async with contextlib.AsyncExitStack() as stack:
+        other = OtherCluster(moving.admin, leader.tls, admin_pb2_grpc.AdminStub)
+        stack.push_async_callback(other.aclose)
 
         async def answers() -> bool:
             with contextlib.suppress(CallFailed):
@@ -180,11 +182,15 @@ async def test_a_node_is_found_at_the_new_address_of_its_name(nodes: list[Node],
             return False
 
         await until(answers)
+        command = stack.enter_context(contextlib.closing(AdminClient(moving.admin, tls=files(leader))))
+        await asyncio.to_thread(command.members)
         await moving.stop()
         name_service.records["n3.lab.test"], name_service.delay_s = ["127.0.1.4"], 0.3
         resolver._names.pop("n3.lab.test")  # as in a new process
         await moving.start()
         await until(answers, "an answer from the new address")
+        await let_pass_async(1.0, "until a command looks the name up again")
+        assert (await asyncio.to_thread(command.members)).name == "n3"
     await until(lambda: leader.server._replicator.progress()["n3"].reachable)
 
 

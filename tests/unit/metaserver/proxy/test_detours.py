@@ -48,7 +48,7 @@ def cut_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make connections of admin clients and other clusters to the leader fail."""
     leader, open_channel = site.leader.admin, other_cluster.open_channel
     misled = SimpleNamespace(Dial=lambda host, port, ips: Dial(host, 1 if leader.endswith(f":{port}") else port, ips))
-    monkeypatch.setattr("keelfs.rpc.admin_client.dialing", misled)
+    monkeypatch.setattr("keelfs.rpc.node_channels.dialing", misled)
     monkeypatch.setattr(other_cluster, "open_channel", lambda to, *rest: open_channel(CLOSED if to == leader else to, *rest))
 
 
