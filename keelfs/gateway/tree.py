@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from keelfs.api.entries import NameOrder, place
+from keelfs.api.entries import NO_CHANGES, NameOrder, place
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import PathResolver, is_directory
@@ -31,7 +31,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
 from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
-from keelfs.client.operations import FIXED_FL, Caller, DirItem, LockRange
+from keelfs.client.operations import FATTR_SIZE, FIXED_FL, Caller, DirItem, LockRange
 from keelfs.core.inode.protection import UMASK, names_of
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
@@ -112,6 +112,11 @@ class GatewayFile(FileHandle):
             async for piece in source.pieces(start, stop):
                 await self.append(piece)
         await source._require_unchanged()
+
+    async def empty(self) -> None:
+        """Truncate the file, unless the grant only allows adding."""
+        with ignoring(errno.EPERM, errno.EACCES):
+            await self.setattr(NO_CHANGES._replace(valid=FATTR_SIZE, size=0), self._caller._replace(enforce=False))
 
     async def sync(self) -> None:
         await self.fsync()

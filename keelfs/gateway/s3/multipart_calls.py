@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 from keelfs.base.errors import ignoring
+from keelfs.client.attr import size_of
 from keelfs.gateway.record import CHECKSUM, ObjectRecord, parts_of, record_of
 from keelfs.gateway.s3.body import BodyDigests
 from keelfs.gateway.s3.bucket import Bucket
@@ -45,7 +46,7 @@ async def upload_part(call: S3Call) -> Reply:
         etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
         await file.sync()
         async with upload.lock:
-            call.uploads.add(_upload(call), part_number, UploadPart(file, etag, checksums))
+            call.uploads.add(_upload(call), part_number, UploadPart(file, etag, checksums, file.size, file.attr.fields.mtime_s))
         stack.pop_all()
     if is_copy:
         return document("CopyPartResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{etag}"')])
@@ -90,39 +91,63 @@ async def complete_upload(call: S3Call) -> Reply:
 
 async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, part_elements: list[Element]) -> ObjectRecord:
     parts, request_headers = _select_parts(upload, part_elements), call.request.headers
-    md5 = hashlib.md5(b"".join(bytes.fromhex(part.etag) for part in parts), usedforsecurity=False)
-    size = sum(part.file.size for part in parts)
-    if request_headers.get("x-amz-mp-object-size", str(size)) != str(size):
-        raise S3Error("InvalidRequest", f"the parts have {size} bytes, which differs from x-amz-mp-object-size")
-    with await bucket.create_unnamed(call.key) as file:
+    md5 = hashlib.md5(b"".join(bytes.fromhex(part.etag) for part in parts.values()), usedforsecurity=False)
+    sizes = [part.size for part in parts.values()]
+    if request_headers.get("x-amz-mp-object-size", str(sum(sizes))) != str(sum(sizes)):
+        raise S3Error("InvalidRequest", f"the parts have {sum(sizes)} bytes, which differs from x-amz-mp-object-size")
+    file = _file_of(list(parts.values())) or await bucket.create_unnamed(call.key)
+    upload.uses[file] += 1
+    try:
         with ignoring(*GONE):
-            for part in parts:
-                await file.append_from(part.file, 0, part.file.size)
-                file.origins += part.file.origins
-            await file.sync()
+            await _join(upload, parts, file)
             headers = upload.headers | await _checksums(call, file)
-            sizes = parts_of(part.file.size for part in parts)
-            object_record = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
+            object_record = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, parts_of(sizes))
             object_record = await bucket.publish(file, call.key, object_record, bucket.condition(request_headers))
             call.uploads.end(upload)
             return object_record
         call.uploads.end(upload)
         raise S3Error("NoSuchUpload", "the parts were lost when the gateway's session ended; upload again")
+    finally:
+        upload.release(file)
 
 
-def _select_parts(upload: MultipartUpload, part_elements: list[Element]) -> list[UploadPart]:
+def _file_of(parts: list[UploadPart]) -> GatewayFile | None:
+    """Return the file that consists of exactly these parts, as after a completion that was refused."""
+    file, starts = parts[0].file, accumulate((part.size for part in parts), initial=0)
+    is_joined = all(part.file is file and part.start == next(starts) for part in parts)
+    return file if is_joined and next(starts) == size_of(file.attr) else None
+
+
+async def _join(upload: MultipartUpload, parts: dict[int, UploadPart], file: GatewayFile) -> None:
+    """Move the parts into a file. Each gives up its own file at once, so that a quota needs room for only one of them twice."""
+    try:
+        for part_number, part in parts.items():
+            if part.file is not file:
+                start = file.size
+                await file.append_from(part.file, part.start, part.start + part.size)
+                file.origins += part.file.origins
+                try:
+                    if upload.uses[part.file] == 1:
+                        await part.file.empty()  # a close frees the quota only later
+                finally:
+                    upload.put(part_number, part._replace(file=file, start=start))
+    finally:
+        await file.sync()
+
+
+def _select_parts(upload: MultipartUpload, part_elements: list[Element]) -> dict[int, UploadPart]:
     numbers = [number(element.findtext("{*}PartNumber", "").strip(), "PartNumber") for element in part_elements]
     if not numbers:
         raise S3Error("MalformedXML", "the request names no part")
     if any(before >= after for before, after in pairwise(numbers)):
         raise S3Error("InvalidPartOrder", "the parts must be in ascending order")
-    parts = []
+    parts = {}
     for part_number, element in zip(numbers, part_elements, strict=True):
         part = upload.parts.get(part_number)
         if part is None or part.etag != element.findtext("{*}ETag", "").strip().strip('"'):
             raise S3Error("InvalidPart", f"part {part_number} was not uploaded with this ETag")
-        parts.append(part)
-    if any(part.file.size < PART_MIN for part in parts[:-1]):
+        parts[part_number] = part
+    if any(parts[part_number].size < PART_MIN for part_number in numbers[:-1]):
         raise S3Error("EntityTooSmall", "each part but the last needs at least 5 MiB")
     return parts
 
@@ -164,11 +189,10 @@ async def list_parts(call: S3Call) -> Reply:
         call.owner("Initiator") + call.owner(),
     ]
     for part_number in numbers[:max_parts]:
-        file, etag, checksums = upload.parts[part_number]
+        _, etag, checksums, size, time_s, _ = upload.parts[part_number]
         sums = elements(**{f"Checksum{name.removeprefix(CHECKSUM).upper()}": value for name, value in checksums.items()})
-        time = timestamp(file.attr.fields.mtime_s)
         inner.append(
-            nested("Part", elements(PartNumber=part_number, LastModified=time, ETag=f'"{etag}"', Size=file.size), sums)
+            nested("Part", elements(PartNumber=part_number, LastModified=timestamp(time_s), ETag=f'"{etag}"', Size=size), sums)
         )
     return document("ListPartsResult", inner)
 

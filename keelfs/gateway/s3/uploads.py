@@ -1,15 +1,17 @@
 """The multipart uploads of one access key.
 
-Each part is an open, unnamed file. So the parts are lost when the gateway's session ends.
+Each part is in an open, unnamed file. So the parts are lost when the gateway's session ends.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.counts import adjust
 from keelfs.gateway.s3.errors import S3Error
 
 if TYPE_CHECKING:
@@ -21,9 +23,14 @@ IDLE_S: Final = 24 * 3600.0
 
 
 class UploadPart(NamedTuple):
+    """A range of `file`. Parts share a file once a completion has joined them."""
+
     file: GatewayFile
     etag: str
     checksums: dict[str, str]
+    size: int = 0
+    time_s: int = 0
+    start: int = 0
 
 
 @dataclass(slots=True)
@@ -36,6 +43,19 @@ class MultipartUpload:
     used_s: float
     parts: dict[int, UploadPart] = field(default_factory=dict)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # held while `parts` changes or is read from
+    uses: Counter[GatewayFile] = field(default_factory=Counter)
+
+    def put(self, number: int, part: UploadPart) -> None:
+        self.uses[part.file] += 1
+        if number in self.parts:
+            self.release(self.parts[number].file)
+        self.parts[number] = part
+
+    def release(self, file: GatewayFile) -> None:
+        """Close a file after its last use."""
+        adjust(self.uses, file, -1)
+        if file not in self.uses:
+            file.close()
 
 
 class Uploads:
@@ -64,19 +84,17 @@ class Uploads:
 
     def add(self, upload: MultipartUpload, number: int, part: UploadPart) -> None:
         """Add or replace a part. The upload owns the part's file if this returns."""
-        if number in upload.parts:
-            upload.parts[number].file.close()
-        elif self._parts >= PARTS_MAX:
-            raise S3Error("SlowDown", f"the uploads of this access key have {PARTS_MAX} parts; complete or abort some")
-        else:
+        if number not in upload.parts:
+            if self._parts >= PARTS_MAX:
+                raise S3Error("SlowDown", f"the uploads of this access key have {PARTS_MAX} parts; complete or abort some")
             self._parts += 1
-        upload.parts[number] = part
+        upload.put(number, part)
 
     def end(self, upload: MultipartUpload) -> None:
         self._uploads.pop(upload.id, None)
         self._parts -= len(upload.parts)
         while upload.parts:
-            upload.parts.popitem()[1].file.close()
+            upload.release(upload.parts.popitem()[1].file)
 
     def expire(self, monotonic_s: float) -> None:
         idle = [

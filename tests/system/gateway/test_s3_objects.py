@@ -278,8 +278,7 @@ def test_a_listing_continues_past_a_full_page_of_hidden_names(s3: Any, folder: P
 
 
 def test_the_quota_of_a_directory_bounds_unfinished_uploads(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
-    """Their parts are files without a name, which may take the unused budget of the trash, and then the quota."""
-    keys.cluster.keelfs("quota", "set", folder, "--bytes", "1MiB")
+    keys.cluster.keelfs("quota", "set", folder, "--bytes", "2MiB")
     upload = {"Bucket": bucket, "Key": "new/large"}
     upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
     for number in range(1, 4):
@@ -287,6 +286,40 @@ def test_the_quota_of_a_directory_bounds_unfinished_uploads(s3: Any, keys: Keys,
     with refused("QuotaExceeded"):
         s3.upload_part(**upload, PartNumber=4, Body=bytes(600 << 10))
     s3.abort_multipart_upload(**upload)
+
+
+@pytest.mark.parametrize("first_attempt", ["none", "condition", "quota"])
+def test_a_completion_needs_room_for_one_more_part_and_can_be_repeated(
+    s3: Any, keys: Keys, folder: Path, bucket: str, first_attempt: str
+) -> None:
+    bodies = [os.urandom(5 << 20) for _ in range(3)] + [b"end"]
+    keys.cluster.keelfs("quota", "set", folder, "--bytes", "16MiB" if first_attempt == "quota" else "21MiB")
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    upload = {"Bucket": bucket, "Key": "k"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    etags = [s3.upload_part(**upload, PartNumber=number, Body=body)["ETag"] for number, body in enumerate(bodies, 1)]
+    parts = {"Parts": [{"PartNumber": number, "ETag": etag} for number, etag in enumerate(etags, 1)]}
+    if first_attempt != "none":
+        with refused("QuotaExceeded" if first_attempt == "quota" else "PreconditionFailed"):
+            s3.complete_multipart_upload(**upload, MultipartUpload=parts, IfNoneMatch="*")
+        assert [part["Size"] for part in s3.list_parts(**upload)["Parts"]] == [*map(len, bodies)]
+        keys.cluster.keelfs("quota", "set", folder, "--bytes", "21MiB")
+    s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+    assert (folder / "k").read_bytes() == b"".join(bodies)
+
+
+def test_parts_can_be_replaced_and_left_out_after_a_refused_completion(s3: Any, folder: Path, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    upload, bodies, parts = {"Bucket": bucket, "Key": "k"}, {}, {}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    for number in (1, 2, 3, 4, 2):
+        if number in parts:
+            with refused("PreconditionFailed"):
+                s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [*parts.values()]}, IfNoneMatch="*")
+        bodies[number] = os.urandom(5 << 20)
+        parts[number] = {"PartNumber": number, "ETag": s3.upload_part(**upload, PartNumber=number, Body=bodies[number])["ETag"]}
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [parts[number] for number in (1, 2, 4)]})
+    assert (folder / "k").read_bytes() == bodies[1] + bodies[2] + bodies[4]
 
 
 def test_an_object_that_exceeds_the_quota_leaves_nothing_behind(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
