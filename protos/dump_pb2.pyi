@@ -340,7 +340,7 @@ class Owner(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """The user or group ID. 4294967295 stands for the default limits of new users or groups."""
+    """The user or group ID. 4294967295 stands for the default limits."""
     group: _builtins.bool
     """Whether this is a group."""
     @_builtins.property

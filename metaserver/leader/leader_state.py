@@ -160,6 +160,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.leasing.lessor,  # must also precede `orphans`
             self.leasing.admission.renames,
             self.background.orphans,
+            self.background.open_removals,
             self.background.sweeper,
             self.background.deletes,
             self.tables.reservations,

@@ -247,6 +247,34 @@ def user_quota(place: Place) -> Check:
     return check
 
 
+def exact_quota(place: Place) -> Check:
+    """A quota counts `file` once for two names, and a removed file while it is open."""
+    counted = place.here / "counted"
+    (counted / "below").mkdir(parents=True)
+    place.stage.run("quota", "set", counted, "--bytes", LIMIT)
+
+    def check(place: Place) -> None:
+        counted, names = place.here / "counted", ("one", "below/two")
+
+        def wait_for_use(size: int) -> None:
+            wait_for(
+                lambda: place.stage.json("quota", "get", place.there / "counted")["bytes_used"] == size, f"a use of {size}"
+            )
+
+        for name in names:
+            os.link(place.file, counted / name)
+        with (counted / "log").open("wb", buffering=0) as log:
+            (place.there / "counted" / "log").unlink()
+            log.write(bytes(8192))
+            os.fsync(log.fileno())
+            wait_for_use(512 * (place.file.stat().st_blocks + os.fstat(log.fileno()).st_blocks))
+        for name in names:
+            (counted / name).unlink()
+        wait_for_use(0)
+
+    return check
+
+
 def user_commands(place: Place) -> Check:
     """A user without credentials restores, clones and inspects its files through the first mount."""
     user, home = User(200_000 + place.number, 200_000), place.here / "home"
@@ -1037,6 +1065,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     permanent_rmr,
     directory_quota,
     user_quota,
+    exact_quota,
     s3_gateway,  # the features from here on need no lease
     access_list_through_pyfuse3,
     kept_protection,

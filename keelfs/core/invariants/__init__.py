@@ -66,7 +66,7 @@ RULES: Final[dict[int, str]] = {
     "with the locks.",
     26: "Locks are sorted without conflicts; an owner's are disjoint and merged; a held lock blocks each waiting request.",
     27: "Exactly the directories that were not removed have an account, and it equals a recount of everything below; "
-    "a file with a backlog counts as its link keys say. Its height exceeds those of its subdirectories.",
+    "what a backlog has yet to reach counts as its keys say. Its height exceeds those of its subdirectories.",
     28: "Accounts of users and groups equal a recount, and exist only with usage or limits of their own.",
     29: "Directories with limits are listed; the time since which a soft limit is exceeded is stored only while one is.",
     33: "The trash is `.trash` in its volume's root, with hours and owners' directories; a volume with trash days has one.",

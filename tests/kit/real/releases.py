@@ -24,6 +24,8 @@ ROOT: Final = Path(__file__).parents[3]
 CHART: Final = "packaging/helm/keelfs"
 #: The commit of 0.4.0, which was withdrawn.
 WITHDRAWN: Final = "e704912c682f195158d2cd4b42da6d4787346a82"
+#: The commit of 0.5.0.
+FIRST: Final = "1c87f171ace51461e43ce0f2420aba1b5e4d5495"
 
 
 class Releases(NamedTuple):
