@@ -61,7 +61,7 @@ from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.kernel.truncations import Truncations
-from keelfs.protos.attr_layout import JUNCTION
+from keelfs.protos.attr_layout import JUNCTION, UNCACHED_NAME
 from keelfs.protos.lease_times import CACHED_S
 
 try:
@@ -221,7 +221,7 @@ class Adapter(pyfuse3.Operations):
         entry.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
         # A directory that is restored from the trash needs a new generation, or the kernel would still treat it as removed.
         entry.generation = f.data_version if stat.S_ISDIR(f.mode) else 0
-        entry.entry_timeout = self._entry_ttl_s
+        entry.entry_timeout = 0 if attr.inode_flags & UNCACHED_NAME else self._entry_ttl_s
         entry.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
         if not self.notifications.may_cache or (self.enable_acl and self.notifications.has_old_acls(attr.ino)):
             entry.entry_timeout = entry.attr_timeout = 0

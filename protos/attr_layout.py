@@ -55,6 +55,9 @@ NO_XATTRS: Final = 1
 ONLY_ACLS: Final = 2
 TRASHED: Final = 1 << 30
 JUNCTION: Final = 1 << 29
+BARRED: Final = 1 << 28
+#: The kernel must not cache the names of inodes with these flags, because the mount checks each lookup.
+UNCACHED_NAME: Final = TRASHED | BARRED
 ATTRIBUTES_SHIFT: Final = 8
 VERSION_SHIFT: Final = 20
 STAMPED: Final = struct.Struct("<QQ")  # an inode and its `stamp`

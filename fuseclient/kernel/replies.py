@@ -19,7 +19,7 @@ from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, DirItem, LockRange, Opened, StatFs
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.protos.attr_layout import JUNCTION
+from keelfs.protos.attr_layout import JUNCTION, UNCACHED_NAME
 
 _HEADER = p.OUT_HEADER.pack
 _OPEN = p.OPEN_OUT.pack
@@ -150,6 +150,8 @@ _DIRECTORY = 0x40
 _GENERATION = slice(112, 120)
 #: The offset and the bit of the flag that marks placeholder attributes of an attached volume (client/junctions/routing.py).
 _JUNCTION_AT, _JUNCTION = 127, JUNCTION >> 24
+_UNCACHED_NAME = UNCACHED_NAME >> 24  # at the same offset
+_NO_LIFETIMES = bytes(p.ENTRY_OUT_HEAD.size - 16)
 #: The values of the byte at _TYPE_AT for regular files with set-id bits.
 _SET_ID = frozenset((stat.S_IFREG | bits) >> 8 for bits in range(0, 0o10000, 0o400) if bits & (stat.S_ISUID | stat.S_ISGID))
 
@@ -220,6 +222,7 @@ class Replies:
         self._negative_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, negative, 0, negative_nsec, 0)[8:] + bytes(p.FUSE_ATTR.size)
         self._caches_absence = bool(negative or negative_nsec)
         self.set_id: set[int] = set()
+        self.checked_names: set[int] = set()  # collects the inodes that were sent with a flag of UNCACHED_NAME
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
@@ -232,6 +235,9 @@ class Replies:
     def _rest(self, raw: bytes) -> bytes:
         """The part of an entry between its node id and its attributes."""
         kind = raw[_TYPE_AT]
+        if raw[_JUNCTION_AT] & _UNCACHED_NAME:
+            self.checked_names.add(int.from_bytes(raw[:8], "little"))
+            return (raw[_GENERATION] if kind & 0xF0 == _DIRECTORY else bytes(8)) + _NO_LIFETIMES
         if kind & 0xF0 == _DIRECTORY:
             return raw[_GENERATION] + (self._junction_lifetimes if raw[_JUNCTION_AT] & _JUNCTION else self._lifetimes)
         if kind in _SET_ID:

@@ -204,6 +204,11 @@ def as_junction(attr: Attr, permissions: int = 0o7777) -> Attr:
     return Attr(bytes(raw))
 
 
+def with_flag(attr: Attr, flag: int) -> Attr:
+    """The attributes with one more inode flag."""
+    return Attr(attr.raw[:_INODE_FLAGS] + _U32.pack(attr.inode_flags | flag) + attr.raw[_INODE_FLAGS + 4 :])
+
+
 def with_owner(attr: Attr, uid: int, gid: int) -> Attr:
     """The attributes with another owner and group."""
     return Attr(attr.raw[:_OWNER] + _U32.pack(uid) + _U32.pack(gid) + attr.raw[_OWNER + 8 :])

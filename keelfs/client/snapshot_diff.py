@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, AttrFields
+from keelfs.core.inode.inode_flags import BARRED
 from keelfs.core.snapshots.numbering import is_live, split
 from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
@@ -23,9 +24,7 @@ if TYPE_CHECKING:
 
 #: The attributes that reveal a change. Every change sets the ctime, whereas reads and compaction do not. Inode versions cannot
 #: be compared, because a leaseholder assigns its own version numbers.
-_compared: Final = attrgetter(
-    "ctime_s", "ctime_nsec", "mtime_s", "mtime_nsec", "size", "mode", "nlink", "uid", "gid", "rdev", "inode_flags"
-)
+_compared: Final = attrgetter("ctime_s", "ctime_nsec", "mtime_s", "mtime_nsec", "size", "mode", "nlink", "uid", "gid", "rdev")
 
 
 class DiffEntry(NamedTuple):
@@ -62,6 +61,7 @@ async def diff(client: Snapshots, old: bytes, new: bytes | None) -> list[DiffEnt
 def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> list[DiffEntry]:
     if before is not None and after is not None and stat.S_IFMT(before.mode) == stat.S_IFMT(after.mode):
         is_same = split(before.ino)[1] == split(after.ino)[1] and _compared(before) == _compared(after)
+        is_same &= not (before.inode_flags ^ after.inode_flags) & ~BARRED
         return [] if is_same else [DiffEntry(path, "modified", stat.S_ISDIR(after.mode))]
     removed = [] if before is None else [DiffEntry(path, "removed", stat.S_ISDIR(before.mode))]
     return removed if after is None else [*removed, DiffEntry(path, "added", stat.S_ISDIR(after.mode))]

@@ -103,7 +103,8 @@ class SquashedCalls(OperationsWrapper):
         request = pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred_of(self._anon)))
         with ignoring(errno.ENOENT):
             response = await self._cache.meta.read(request)
-            return await self._cache.shown(self._cache.learn(response.attr, tick))
+            attr = await self._cache.shown(self._cache.learn(response.attr, tick))
+            return self._files.names.trash.note_lookup(parent, attr, self._anon)
         return None
 
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]:

@@ -363,10 +363,14 @@ def lookup_in_path(txn: ReadTxn, parent: int, names: list[bytes], depth: int) ->
         return lookup(txn, parent, names[depth - 1])
     except FsError as error:
         if error.errno == errno.ENOENT:
-            raise FsError(error.errno, f"{_quoted_path(names[:depth])} does not exist in the volume") from error
+            raise missing_path(names[:depth]) from error
         if error.errno == errno.ENOTDIR:
             raise FsError(error.errno, f"{_quoted_path(names[: depth - 1])} is not a directory") from error
         raise
+
+
+def missing_path(names: list[bytes]) -> FsError:
+    return FsError(errno.ENOENT, f"{_quoted_path(names)} does not exist in the volume")
 
 
 def _quoted_path(names: list[bytes]) -> str:

@@ -24,6 +24,7 @@ class ListingCursor:
         """Move past a page, and return those of its entries that belong to the listing."""
         after, last = self.position or ListingPosition.start(page.next_cookie)
         entries = [entry for entry in page.entries if entry.cookie <= last]
-        self.position = ListingPosition(entries[-1].cookie if entries else after, last)
-        self.is_done = page.eof or not entries or page.entries[-1].cookie >= last
+        reached = page.next_after or (page.entries[-1].cookie if page.entries else 0)  # the server may have left entries out
+        self.position = ListingPosition(min(page.next_after, last) or (entries[-1].cookie if entries else after), last)
+        self.is_done = page.eof or not reached or reached >= last
         return entries

@@ -34,6 +34,7 @@ from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.tree import directory, inode_creation
+from keelfs.core.tree.old_places import has_hidden_entries
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
@@ -139,6 +140,8 @@ class Guard:
         then check permissions with different groups.
         """
         grant = self.grant
+        if self.excludes_root and has_hidden_entries(inode):
+            return False
         return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
 
     def writes_as(self, uid: int, gid: int) -> tuple[int, int]:
@@ -223,6 +226,7 @@ def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
             ino = reads.lookup(guard.txn, ino, name).ino
         except FsError:
             return  # the name may be in a leaseholder's journal; the guard is asked again after the recall
+    guard.require(ino)
 
 
 def _readdir(guard: Guard, m: pb.ReadDir) -> None:
@@ -275,9 +279,19 @@ def _link(guard: Guard, m: pb.Link) -> None:
         raise Forbidden(errno.EPERM, f"the grant's users neither own inode {m.ino} nor may they write it")
 
 
+def _remove(guard: Guard, m: pb.Unlink | pb.RmDir | pb.Rename) -> None:
+    """Refuse to take an entry out of the trash that does not exist for the grant's users."""
+    if guard.excludes_root and m.name[:1].isdigit() and len(m.name) <= NAME_MAX:  # as the names in the trash
+        entry = directory.find(guard.txn, m.parent, m.name)
+        inode = None if entry is None else footprint.find(guard.txn, entry.ino)
+        if inode is not None and guard.subtree.hides(inode):
+            raise FsError(errno.ENOENT, f"no such name in directory {m.parent}")
+
+
 def _rename(guard: Guard, m: pb.Rename) -> None:
     """Check that a rename's source is inside the grant, or is one of the grant's own entries of the trash."""
     if guard.subtree.may_enter(m.parent):
+        _remove(guard, m)
         return
     is_plain = m.flags in (RENAME_NOREPLACE, RENAME_RESTORE) and 0 < len(m.name) <= NAME_MAX
     entry = directory.find(guard.txn, m.parent, m.name) if is_plain else None
@@ -448,6 +462,8 @@ _EXTRA_CHECKS: Final[dict[str, Callable[[Guard, Any], None]]] = {
     "copy_range": _copy_range,
     "compact_chunk": _compact_chunk,
     "note_reads": _note_reads,
+    "unlink": _remove,
+    "rmdir": _remove,
     "rename": _rename,
     "run": _run,
     "repack": _repack,

@@ -1,7 +1,8 @@
 """The trash entries that a mount grant may list and restore.
 
 An entry qualifies if its former parent directory is inside the grant. If that directory is in the trash too, its former
-location counts. If the grant lists users, one of them must own the entry.
+location counts. If the grant lists users, one of them must own the entry, and it must exist for that user
+(core/tree/old_places.py).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from keelfs.core.model import DEPTH_MAX, Inode
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
+from keelfs.core.tree.old_places import OldPlaces
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
@@ -41,6 +43,7 @@ class OwnTrash:
         self._txn = txn
         self._subtree = subtree
         self._inside: dict[int, bool] = {}
+        self._places: dict[int, OldPlaces | None] = {}  # by user
         self.steps = 0
 
     def contains(self, inode: Inode) -> bool:
@@ -48,13 +51,29 @@ class OwnTrash:
         subtree = self._subtree
         if subtree is None or not inode.flags & TRASHED:
             return bool(inode.flags & TRASHED)
-        return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
+        if inode.volume != subtree.volume or not subtree.owns(inode):
+            return False
+        if not self._was_inside(subtree, self._former_parent(inode)):
+            return False
+        if inode.uid not in self._places:
+            self._places[inode.uid] = subtree.old_places(inode.uid)
+        return self._admits(self._places[inode.uid], inode)
+
+    def _admits(self, places: OldPlaces | None, entry: Inode) -> bool:
+        if places is None:
+            return True
+        steps_before = places.steps
+        is_admitted = places.admits(entry)
+        self.steps += places.steps - steps_before
+        return is_admitted
 
     def holds(self, file: Inode, since: int) -> bool:
         """Whether a file of the grant's users was removed from inside it, alone or with its tree, from log index `since` on."""
         subtree = self._subtree
         assert subtree is not None
         if file.volume != subtree.volume or not is_live(file.ino) or not subtree.owns(file):
+            return False
+        if (places := subtree.old_places(file.uid)) is not None and not places.passed_then(file):
             return False
         inode = file
         for _ in range(_REMOVED_LEVELS_MAX):
@@ -93,13 +112,16 @@ class OwnTrash:
             raise CorruptState(f"inode {inode.ino} is in the trash, and has no record of its removal")
         return trash.label_at(self._txn, inode, removal)
 
-    def page(self, volume: int, after: int, uid: int, response: meta_pb2.Response) -> None:
-        """Fill in one page of a ListRemoved response with the entries that `uid` owns, or with all entries if it is 0."""
+    def page(self, volume: int, after: int, uid: int, places: OldPlaces | None, response: meta_pb2.Response) -> None:
+        """Fill in one page of a ListRemoved response with the entries that `uid` owns, or with all entries if it is 0.
+
+        `places` limits them further.
+        """
         txn = self._txn
         response.eof = True
         for count, (turn, ino) in enumerate(islice(budgets.oldest(txn, keys.ledger(volume), after), PAGE), 1):
             inode = find(txn, ino)
-            if inode is not None and uid in (0, inode.uid) and self.contains(inode):
+            if inode is not None and uid in (0, inode.uid) and self.contains(inode) and self._admits(places, inode):
                 label = self._label(inode)
                 parent, name = trash.origin_of(label, txn.get(keys.xattr(ino, trash.FULL_NAME)))
                 response.removed_entries.add(entry=label, parent=parent, name=name, attr=wire.encode_attr(inode))

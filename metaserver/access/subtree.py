@@ -27,10 +27,12 @@ from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import find
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import BARRED, TRASHED
 from keelfs.core.inode.permission import EXEC, allowed
 from keelfs.core.model import Inode
-from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots import catalog, former_barriers, namespace
 from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.tree.old_places import OldPlaces
 from keelfs.core.txn import ReadTxn
 
 #: The size of the `may_enter` cache. It exceeds the number of directories that a single walk reads.
@@ -84,6 +86,8 @@ class Subtree:
             return False
         if self.is_whole or inode.ino == self.top:
             return True
+        if self.hides(inode):
+            return False
         if inode.parent:
             return self.may_enter(inode.parent) or self._is_leftover_snapshot(inode)
         limit = self.work + ancestors.REACH
@@ -94,6 +98,24 @@ class Subtree:
             if self.may_enter(parent):
                 return True
         return self._is_leftover_snapshot(inode)
+
+    def old_places(self, uid: int) -> OldPlaces | None:
+        """Return what a user's entries of the trash must pass under this grant, or None if the grant may act as root."""
+        return OldPlaces(self._txn, self.top, uid, self._users.get(uid)) if self._users else None
+
+    def hides(self, inode: Inode) -> bool:
+        """Whether this is an entry of the trash or the root of a snapshot that its old place closes to the grant's users."""
+        if not inode.flags & (TRASHED | BARRED) or inode.ino == self.top or not self._users:
+            return False
+        if inode.flags & BARRED:
+            snapshot = catalog.in_slot(self._txn, self.volume, namespace.split(inode.ino)[0])
+            return snapshot is None or not any(
+                former_barriers.admit(self._txn, snapshot, self.top, cred) for cred in self._users.values()
+            )
+        places = OldPlaces(self._txn, self.top, inode.uid, self._users.get(inode.uid))
+        is_shown = places.admits(inode)
+        self.work += places.steps
+        return not is_shown
 
     def shows(self, snapshot: Snapshot) -> bool:
         """Whether a snapshot is inside the subtree. The subtree must have been created with a WithSnapshots transaction."""
@@ -132,7 +154,7 @@ class Subtree:
         visited: list[int] = []
         while (reachable := self._remembered.get(ino)) is None:
             inode = find(self._txn, ino)
-            reachable = inode is not None and inode.is_dir and self.permits(inode, EXEC)
+            reachable = inode is not None and inode.is_dir and self.permits(inode, EXEC) and not self.hides(inode)
             if inode is None:  # do not cache the result for a missing inode, which may be created soon
                 break
             visited.append(ino)

@@ -23,6 +23,8 @@ from keelfs.core.declaration import Does
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, RENAME_WHITEOUT, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.permission import EXEC
 from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.tree import trash
@@ -332,8 +334,8 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
     """Return a trail's path as a tenant that watches the directory `below` may see it, or None if it is hidden.
 
     The permissions that a directory had at the time of the change are unknown. So a grant's users see a change only if they own
-    its directory, or if they made the change and the directory no longer exists. Each path starts with the watched directory,
-    spelled as in the request.
+    its directory, or if they made the change and the directory no longer exists. They must also still be able to search the
+    directories that were above the watched one. Each path starts with the watched directory, spelled as in the request.
     """
     if not scope.shows(trail):
         return None
@@ -343,10 +345,16 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
         return None
     depth, names = trail.through.index(below), components(trail.path)
     is_own_change = change.HasField("uid") and change.uid in scope.grant.users
+    for ino in trail.through[trail.through.index(scope.subtree.top) : depth]:
+        directory = footprint.find(scope.txn, ino)
+        if not (is_own_change if directory is None else scope.subtree.permits(directory, EXEC)):
+            return None
     # `below` is checked even if it is the changed inode itself, because a forged cursor can name any file.
     for ino in trail.through[depth : max(len(names), depth + 1) if names else None]:
         directory = footprint.find(scope.txn, ino)
         if not (is_own_change if directory is None else scope.subtree.owns(directory)):
+            return None
+        if directory is not None and (directory.flags & TRASH or scope.subtree.hides(directory)):
             return None
     return trail.path and b"/" + b"/".join(components(scope.named) + names[depth:])
 

@@ -56,11 +56,13 @@ class GrantScope:
                 inode = reads.lookup(self.txn, inode.ino, name)
             except FsError:
                 return False
+            if self.subtree.hides(inode):
+                return False
         return True
 
     def shows_usage(self, inode: Inode) -> bool:
         """Whether the grant's users may learn an inode's usage. For a directory they must be able to list it, as for du(1)."""
-        return not inode.is_dir or self.subtree.permits(inode, READ | EXEC)
+        return (not inode.is_dir or self.subtree.permits(inode, READ | EXEC)) and not self.subtree.hides(inode)
 
     def require_usage_shown(self, inode: Inode) -> None:
         if not self.shows_usage(inode):
@@ -92,6 +94,8 @@ class GrantScope:
             if inode.is_dir and not self.subtree.may_enter(inode.ino):
                 raise Denied("the grant's users may not search a directory of this path; check its mode and owner")
             inode = reads.require_same_volume(self.txn, reads.lookup_in_path(self.txn, inode.ino, names, depth), names, depth)
+            if self.subtree.hides(inode):
+                raise reads.missing_path(names[:depth])
         return inode
 
     def _below(self, path: bytes) -> list[bytes]:

@@ -15,6 +15,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
 from keelfs.core.cluster import history, moves
 from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import Inode, Volume
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
@@ -142,7 +143,7 @@ def _by_cursor(watched: Watched) -> Watched:
 
 
 def _may_watch(scope: GrantScope, inode: Inode) -> bool:
-    return not scope.limits_users or (inode.is_dir and scope.subtree.owns(inode))
+    return not scope.limits_users or (inode.is_dir and scope.subtree.owns(inode) and not inode.flags & TRASH)
 
 
 def _require_watchable(scope: GrantScope, inode: Inode) -> None:

@@ -44,7 +44,7 @@ from keelfs.core.paging import Paged
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import WithSnapshots, split
 from keelfs.core.snapshots.view import SnapshotView
-from keelfs.core.tree import barriers, clone_admission, clone_walk
+from keelfs.core.tree import barriers, clone_admission, clone_walk, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.errors import require_success
@@ -339,18 +339,18 @@ def _source_barriers(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permi
         return []
     root, live = load_volume(txn, top.volume).root, footprint.find(txn, snapshot.directory)
     if live is not None and live.nlink and (live.parent or live.ino == root):
-        outside = list(barriers.walk_up(txn, live.ino, root))
+        outside = list(trash.walk_up(txn, live.ino, root))
     else:
         outside = [footprint.find(txn, ino) for ino in snapshot.above]
-    target = list(barriers.walk_up(txn, op.parent, root))
+    target = list(trash.walk_up(txn, op.parent, root))
     if top.ino == snapshot.directory:
         return barriers.between(txn, outside, target, op.cred.uid)
     candidates = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
     if snapshot.scope is Scope.USER:
-        inside = ([*barriers.walk_up(view, parent, snapshot.directory)] for parent in candidates)
+        inside = ([*trash.walk_up(view, parent, snapshot.directory)] for parent in candidates)
         paths = [path + outside for path in inside if path[-1] is not None] or [[None]]
     else:  # the snapshot covers only one of a live file's directories
-        paths = [[*barriers.walk_up(txn, parent, root)] for parent in candidates]
+        paths = [[*trash.walk_up(txn, parent, root)] for parent in candidates]
     return min((barriers.between(txn, path, target, op.cred.uid) for path in paths), key=len)
 
 

@@ -61,7 +61,11 @@ class TreeRecall:
             yield
             if (ino := next(levels[-1], None)) is None:
                 levels.pop()
-            elif (inode := find(self._shown, ino)) is None or inode.flags & ~top.flags & TRASH:
+            elif (
+                (inode := find(self._shown, ino)) is None
+                or inode.flags & ~top.flags & TRASH
+                or (self._subtree is not None and self._subtree.hides(inode))
+            ):
                 continue
             elif is_junction(inode):
                 self._reply.junctions += 1

@@ -1,7 +1,7 @@
 """Resolves paths and sends requests as one POSIX user, for calls of the `Meta` service. On a mount, the kernel does this.
 
-The server checks that user's permissions. This module enforces only the two rules that mounts leave to the kernel: hard links
-are protected, and only root sees the names of trusted attributes.
+The server checks that user's permissions. This module enforces only the rules that a mount or its kernel would: hard links are
+protected, only root sees the names of trusted attributes, and nothing is changed by a path in the trash.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr
 from keelfs.core.access.grant import components
 from keelfs.core.inode import acl, junctions, xattrs
+from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.inode.permission import EXEC, READ, WRITE, others_may_link
 from keelfs.metaserver.access.guard import apply_grant
 from keelfs.metaserver.meta_api.arguments import Location
@@ -27,6 +28,7 @@ from keelfs.protos import meta_pb2 as pb
 #: The internal errno for a path that crosses a junction. Clients get EXDEV, but that errno has other causes too, so it could
 #: not identify this case.
 AT_JUNCTION: Final = errno.EMULTIHOP
+_REMOVING: Final = ("unlink", "rmdir", "rename")
 
 
 class User:
@@ -83,7 +85,9 @@ class User:
         message.cred.CopyFrom(self._cred)
         async with AsyncExitStack() as stack:
             for field, location in locations.items():
-                setattr(message, field, await stack.enter_async_context(self._file(location)))
+                setattr(message, field, await stack.enter_async_context(self._file(location, to_change=field == "ino")))
+            if request.WhichOneof("op") in _REMOVING and message.name[:1].isdigit():
+                await self._require_shown(message.parent, message.name)
             if request.HasField("link") and self._cred.uid != 0:
                 await self._require_linkable(request.link)
             return Attr((await self._session.ask(request)).attr)
@@ -91,13 +95,13 @@ class User:
     # --- paths ---
 
     @asynccontextmanager
-    async def _file(self, location: Location) -> AsyncIterator[int]:
+    async def _file(self, location: Location, *, to_change: bool = False) -> AsyncIterator[int]:
         """Resolve a path for a request, and turn ENOENT into EAGAIN if the file is replaced meanwhile.
 
         Unlike the kernel, a call holds no reference to the file, so a rename may replace and free it before the request runs.
         ENOENT would then be wrong, because the name existed throughout.
         """
-        ino = await self._resolve(location)
+        ino = await self._enter(await self._walk(location, to_change=to_change))
         try:
             yield ino
         except FsError as error:
@@ -109,14 +113,21 @@ class User:
         """Resolve a location to an inode number. Refuses a junction."""
         return await self._enter(await self._walk(location))
 
-    async def _walk(self, location: Location) -> Attr | None:
-        """Look up a path name by name. None stands for the session's root, which needs no request."""
+    async def _walk(self, location: Location, *, to_change: bool = False) -> Attr | None:
+        """Look up a path name by name. None stands for the session's root, which needs no request.
+
+        With `to_change`, a path in the trash raises EPERM.
+        """
         if location.inode:
             attr, names = await self._getattr(location.inode), location.names
         else:
             attr, names = None, location.names[len(components(self._session.directory)) :]
+        flags = 0 if attr is None else attr.inode_flags
         for name in names:
             attr = await self._lookup(await self._enter(attr), name)
+            flags |= attr.inode_flags
+        if to_change and flags & TRASHED:
+            raise FsError(errno.EPERM, "the file is in the trash, where nothing can be changed; restore it first")
         return attr
 
     async def _enter(self, attr: Attr | None) -> int:
@@ -154,6 +165,11 @@ class User:
 
     async def _require_access(self, ino: int, mask: int) -> None:
         await self._session.ask(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=self._cred)))
+
+    async def _require_shown(self, parent: int, name: bytes) -> None:
+        """Raise ENOENT if the trash hides this name from the user. Only a lookup finds that out."""
+        if self._cred.uid and (await self._getattr(parent)).inode_flags & TRASH:
+            await self._lookup(parent, name)
 
     async def _require_linkable(self, link: pb.Link) -> None:
         """Raise EPERM if protected_hardlinks of proc_sys_fs(5) forbids this user a link to the file."""

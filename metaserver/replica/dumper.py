@@ -24,7 +24,7 @@ from keelfs.core.model import Ino
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
-from keelfs.core.tree import barriers
+from keelfs.core.tree import barriers, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import state_reader, tree_dump
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -54,7 +54,7 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
     # all saved inodes to the upper bound.
     if number:
         header.nodes_max += catalog.saved_inodes(store, volume.id)
-    ancestors = list(barriers.walk_up(store, root.parent, volume.root)) if root.parent else []
+    ancestors = list(trash.walk_up(store, root.parent, volume.root)) if root.parent else []
     permissions = barriers.permissions_of(txn, root)
     confined = permissions.copied_by(0, barriers.between(store, ancestors, (), 0))
     losses = Losses().add(permissions.lost_in(confined), b"the volume's root")

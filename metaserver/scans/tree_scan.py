@@ -25,6 +25,7 @@ from keelfs.core.lifecycle import walk
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
 from keelfs.core.listing_position import ListingPosition
 from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.core.tree.old_places import has_hidden_entries
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -88,14 +89,19 @@ class TreeScan:
         listed: list[bytes] = []
         branch = self._levels[1].directory.name if len(self._levels) > 1 else b"."
         level.rest = level.rest or self._rest(level)
+        subtree = self._subtree if has_hidden_entries(level.directory.inode) else None
+        count = 0
         for key, value in islice(level.rest, BATCH_FILES):
+            count += 1
+            if subtree is not None and subtree.hides(reads.getattr(self._store, codec.entry_ino(value))):
+                continue
             if codec.entry_type(value) == DIRECTORY_TYPE:
                 level.cookie = keys.number_at(key, 9)
                 self._enter(level, value)
                 break
             listed.append(value)
         else:
-            if len(listed) < BATCH_FILES:
+            if count < BATCH_FILES:
                 self._levels.pop()
             else:
                 level.cookie = keys.number_at(key, 9)
@@ -115,7 +121,7 @@ class TreeScan:
         ino, _, name = codec.decode_listing(listed)
         inode = reads.getattr(self._store, ino)
         entry = WalkedEntry(level.directory, name, level.cookie, inode)
-        if inode.flags & ~level.directory.inode.flags & TRASH:
+        if inode.flags & ~level.directory.inode.flags & TRASH or (self._subtree is not None and self._subtree.hides(inode)):
             return False  # listings hide the trash too
         target = junctions.target(self._store, ino) if inode.flags & JUNCTION else ""
         if target or (self._subtree is not None and not self._subtree.permits(inode, READ | EXEC)):

@@ -22,21 +22,24 @@ from keelfs.core.data import digests
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import protection
+from keelfs.core.inode.inode_flags import BARRED, TRASHED
 from keelfs.core.inode.permission import READ, WRITE, require
 from keelfs.core.lifecycle import new_data
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.operations import READS
 from keelfs.core.ops.lock import parse_request
-from keelfs.core.snapshots.namespace import WithSnapshots, is_live, split
+from keelfs.core.snapshots import catalog, former_barriers
+from keelfs.core.snapshots.namespace import WithSnapshots, is_list, is_live, split
 from keelfs.core.space import quotas
 from keelfs.core.tree import barriers
 from keelfs.core.tree.directory import find as find_entry
+from keelfs.core.tree.old_places import OldPlaces, has_hidden_entries
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
+from keelfs.metaserver.serving import hidden_trash, read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.held_answers import MAY_WAIT, PendingChanges, hold_last_answer
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page, files_with_chunks, first_chunk
 from keelfs.metaserver.session.admin_calls import AdminCalls
@@ -220,11 +223,25 @@ def _hold(query: Queries, session: LiveSession, ino: int) -> None:
     query.open_files.add(session.id, ino)
 
 
+def _require_former_access(query: Queries, stream: Stream, root: Inode, cred: Cred) -> None:
+    """Raise EACCES if the directories above a snapshot kept the caller out when it was taken."""
+    slot, directory = split(root.ino)
+    snapshot = catalog.in_slot(query.txn, root.volume, slot)
+    assert snapshot is not None
+    is_admitted = not cred.uid or former_barriers.admit(query.txn, snapshot, directory, cred)
+    if not is_admitted or (stream.guard is not None and stream.guard.subtree.hides(root)):
+        raise FsError(errno.EACCES, "a directory above the snapshot kept you out when it was taken; ask an administrator")
+
+
 def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int | None:
     message = request.lookup
     parent, name = message.parent, message.name
     try:
         inode = _require_own(session, reads.lookup(query.txn, parent, name, wire.decode_cred(message.cred)))
+        if inode.flags & TRASHED and hidden_trash.is_hidden(query.txn, session.root, stream.guard, inode, message):
+            raise FsError(errno.ENOENT, f"no such name in directory {parent}")
+        if inode.flags & BARRED and is_list(parent):
+            _require_former_access(query, stream, inode, wire.decode_cred(message.cred))
     except FsError as error:
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
             # The mount caches the absence of the name, so it needs an invalidation when the name is created.
@@ -278,7 +295,14 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta
     response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(directory), next_cookie=next_cookie)
     key = PageKey(ino, message.after, page_limit(stream, message), message.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
-    if message.HasField("from_name"):
+    if has_hidden_entries(directory):
+        if message.HasField("from_name"):
+            page, _ = name_order.page(query.txn, directory, unlisted, message.from_name, key.limit, attrs=True)
+        else:
+            page = reads.readdir(query.txn, ino, key.after, key.limit, attrs=True)
+        page = hidden_trash.shown_page(query.txn, session.root, stream.guard, page, message, response)
+        linked, size = add_page(query.txn, response, page, hidden_among)
+    elif message.HasField("from_name"):
         page, response.next_name = name_order.page(query.txn, directory, unlisted, message.from_name, key.limit, message.attrs)
         linked, size = add_page(query.txn, response, page, hidden_among)
     elif message.first_chunks and message.attrs:
@@ -380,8 +404,11 @@ def _statfs(query: Queries, session: LiveSession, stream: Stream, request: meta_
 def _list_removed(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
     guard, message = stream.guard, request.list_removed
     response = stream.frame.responses.add(id=request.id)
+    cred = wire.decode_cred(message.cred)
+    is_own_user = not cred.uid or (guard is not None and guard.grant.squash)  # OwnTrash checks the grant's users
+    places = None if is_own_user else OldPlaces(query.txn, session.root, cred.uid, cred)
     OwnTrash(query.txn, None if guard is None else guard.subtree).page(
-        session.volume, message.after, message.cred.uid, response
+        session.volume, message.after, cred.uid, places, response
     )
     return response.ByteSize()
 

@@ -1,6 +1,7 @@
 """Answers the changes that name a `.snapshots` directory or an inode below it.
 
-The state machine does not know these inodes, so nothing is logged.
+The state machine does not know these inodes, so nothing is logged. Nor is a create of an entry of the trash, which would open
+that entry even for a user from whom it is hidden.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ import errno
 
 from keelfs.core import footprint
 from keelfs.core.declaration import Does
-from keelfs.core.entry import Clone, CopyRange, Link, Op, Result, Run, SetLock, steps_of
+from keelfs.core.entry import Clone, CopyRange, Create, Link, Op, Result, Run, SetLock, steps_of
 from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import TRASH, require_open
 from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
 from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
 from keelfs.core.tree import directory
+from keelfs.core.tree.loaded_trash import REMOVED
 
 
 def refusal() -> FsError:
@@ -21,10 +24,12 @@ def refusal() -> FsError:
 
 
 def may_concern(op: Op) -> bool:
-    """Whether the operation may name `.snapshots` or an inode below it. This cheap filter rules out nearly all changes."""
+    """Whether the operation may name `.snapshots`, an inode below it, or an entry of the trash. Few changes pass this."""
     for step in steps_of(op):
         numbers = getattr(step, "ino", 0) | getattr(step, "parent", 0) | getattr(step, "ino2", 0) | getattr(step, "parent2", 0)
         if numbers >> INO_BITS or NAME in (getattr(step, "name", b""), getattr(step, "name2", b"")):
+            return True
+        if type(step) is Create and REMOVED.fullmatch(step.name):
             return True
     return False
 
@@ -42,6 +47,9 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
         for step in filter(may_concern, op.steps):
             answer(txn, volume, step)
         return None
+    for opened_in in footprint.find_all(txn, [op.parent] if isinstance(op, Create) else []):
+        if opened_in.flags & TRASH and opened_in.volume == volume:
+            require_open(opened_in)
     if any(is_read_only(getattr(op, field, 0)) for field in ("parent", "parent2", "ino2")):
         raise refusal()
     for parent, name in ((getattr(op, "parent" + side, 0), getattr(op, "name" + side, b"")) for side in ("", "2")):

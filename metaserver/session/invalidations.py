@@ -18,6 +18,7 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import READ
 from keelfs.core.model import Inode
 from keelfs.core.operations import OPERATIONS, types_that
+from keelfs.core.tree.old_places import has_hidden_entries
 from keelfs.metaserver.session.acknowledgements import ANY_CHANGE, ATTRIBUTES, LISTING, WATCHES, Subject
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.watches import ProxyWatches, WatchTable, slots
@@ -182,6 +183,8 @@ def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:
     """Whether the stream's grant shows the inode, with these permissions."""
     guard = stream.guard
     try:
+        if guard is not None and mask and guard.excludes_root and has_hidden_entries(inode):
+            return False
         return guard is None or (guard.sees(inode) and guard.subtree.permits(inode, mask))
     except CorruptState:  # an observer must not fail
         return False

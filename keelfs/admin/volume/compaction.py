@@ -366,7 +366,8 @@ async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Att
         yield trash.NAME, trash_attr
     cursor = ListingCursor()
     while not cursor.is_done:
-        page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=cursor.after, attrs=True)))
+        # Without credentials, a listing of the trash would have only what its owner can surely reach.
+        page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=cursor.after, attrs=True, cred=pb.Cred(uid=0))))
         for entry in cursor.take(page):
             if ino == meta.root and entry.name == trash.NAME:
                 continue  # already yielded above; a volume without a trash lists this name as an ordinary entry

@@ -23,9 +23,10 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final, NamedTuple
 
-from keelfs.base.bounded import Recent
+from keelfs.base.bounded import BoundedMap, Recent
 from keelfs.client.attr import Attr, parent_of, times_of, type_of, with_atime, with_later_atime, with_later_times
 from keelfs.client.cache.staleness import Overtakes
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos.lease_times import BUSY_TIMES_S
@@ -56,6 +57,7 @@ class AttrCache:
         "former",
         "pinned",
         "tick",
+        "trash_owners",
         "watch_ended_tick",
     )
 
@@ -70,6 +72,8 @@ class AttrCache:
         self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
         self.pinned: dict[int, bytes] = {}
+        #: The directories of users other than root in the trash, with their owners. Their names must not be cached.
+        self.trash_owners: BoundedMap[int, int] = BoundedMap(limit)
         self.tick = 0  # save this when sending a request, and pass it to `put`
         self.watch_ended_tick = 0
 
@@ -101,6 +105,8 @@ class AttrCache:
         return with_later_times(self._put(ino, attr, tick), busy.attr)
 
     def _put(self, ino: int, attr: Attr, tick: int) -> Attr:
+        if attr.inode_flags & TRASH and attr.fields.uid:
+            self.trash_owners.put(ino, attr.fields.uid)
         # If the watch on the parent ended after the request was sent, no invalidation would ever remove this answer from the
         # cache. `drop` marks the answer as overtaken, so it is not cached below. `end_watch` records ended watches under the
         # key `~ino`.

@@ -184,9 +184,12 @@ class Attributes:
         carries its own flag for clearing these bits.
         """
         valid = changes.valid & _SENT
+        if valid and self._io.trash.found and not (fh or 0) & os.O_ACCMODE:
+            await self._io.trash.require_changeable(ino, caller)
         if not valid:
             attr = await self.ask_server(ino)
-            if caller.uid != attr.fields.uid and not (is_unseen_root(caller) or is_capable(caller, CAP_CHOWN)):
+            is_allowed = caller.uid == attr.fields.uid or is_unseen_root(caller) or is_capable(caller, CAP_CHOWN)
+            if not is_allowed or await self._io.trash.is_sealed(ino, caller):
                 return attr
             valid = FATTR_KILL_SUIDGID
         request = pb.Request()
@@ -327,6 +330,7 @@ class Attributes:
     async def setflags(self, ino: int, flags: int, caller: Caller) -> int:
         if flags & ~KNOWN_FL:
             raise FsError(errno.EOPNOTSUPP)
+        await self._io.trash.require_changeable(ino, caller)
         attr = self._attrs.get(ino) or await self.ask_server(ino)
         # The kernel checks this only since Linux 5.13, and against its cached owner.
         is_checked_root = caller.checked_owner is not None and is_unseen_root(caller)
@@ -454,11 +458,11 @@ class Attributes:
         request = pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller)))
         await self._change_xattr(request, request.removexattr, caller)
 
-    def _change_xattr(self, request: pb.Request, change: pb.SetXattr | pb.RemoveXattr, caller: Caller) -> Awaitable[None]:
+    async def _change_xattr(self, request: pb.Request, change: pb.SetXattr | pb.RemoveXattr, caller: Caller) -> None:
+        await self._io.trash.require_changeable(change.ino, caller)
         send = partial(self._send_xattr, change.ino, request)
-        return (
-            self._as_owner(change, None, caller, send) if change.name in ACL_NAMES and self._needs_recheck(caller) else send()
-        )
+        is_rechecked = change.name in ACL_NAMES and self._needs_recheck(caller)
+        await (self._as_owner(change, None, caller, send) if is_rechecked else send())
 
     async def _send_xattr(self, ino: int, request: pb.Request) -> None:
         tick = self._attrs.tick

@@ -84,6 +84,7 @@ class FileIo:
         self._handles = cache.handles
         self._names = names
         self._listings = listings
+        self.trash = listings.trash
         self._reservation = cache.reservation
 
     # opening
@@ -181,6 +182,10 @@ class FileIo:
         """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
         attr = self._attrs.get(ino)
         writes = flags & (os.O_ACCMODE | os.O_TRUNC)
+        if self.trash.found:
+            if writes:
+                await self.trash.require_changeable(ino, caller)
+            self.trash.note_open(ino, caller)
         if attr is not None and not writes and not caller.enforce:
             opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
             if opened is not None:

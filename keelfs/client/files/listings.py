@@ -45,6 +45,7 @@ from keelfs.client.cache.prefetch_credit import UNPAID_MISSES, PrefetchCredit
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle, KernelListing, UncachedPage
+from keelfs.client.files.trash_paths import TrashPaths, cred_for_names
 from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.client.session.slice_service import first_map
 from keelfs.core.listing_position import ListingPosition
@@ -103,6 +104,7 @@ class Listings:
     ) -> None:
         self._cache = cache
         self._times = times
+        self.trash = TrashPaths(cache)
         self._meta = cache.meta
         self._attrs = cache.attrs
         self._dirs = cache.dirs
@@ -121,7 +123,12 @@ class Listings:
     # directory handles
 
     def opendir(self, ino: int, caller: Caller) -> Opened:
+        if self.trash.found:
+            self.trash.note_open(ino, caller)
         fh = self._handles.open_dir(ino)
+        if (owner := self._attrs.trash_owners.get(ino)) is not None:
+            self._handles.dirs[fh].cred = cred_for_names(owner, caller)
+            return Opened(fh)
         if self._cache.always_asks:
             self._dirs.drop(ino)
         if self._cache.always_asks or self._cache.kernel is None or not self._entry_ttl_s:
@@ -186,6 +193,8 @@ class Listings:
         if position is not None and position.after >= position.last:
             return ()
         cookie = 0 if position is None else position.after
+        if handle.ino in self._attrs.trash_owners:
+            return self._read_uncached(handle, cookie)
         directory = handle.window or self._dirs.at(handle.ino)
         directory.used = True
         if directory.exact and directory.covers(cookie):
@@ -206,6 +215,8 @@ class Listings:
         _, last = position or ListingPosition.start(handle.next_cookie)
         start = ListingPosition(0, last).encode()
         listed = [DirItem(name, ino, kind, start + cookie, attr) for name, ino, kind, cookie, attr in items if cookie <= last]
+        if self.trash.found:
+            listed = self.trash.for_listing(handle.ino, listed)
         if listed or handle.fills is None or self._may_complete(handle.ino, handle.fills):
             return listed
         return self._drop_and_end(handle)
@@ -277,9 +288,13 @@ class Listings:
         page = handle.uncached
         if page is None or not page.covers(cookie):
             after = 0 if cookie <= _DOTS_END else cookie
-            response = await self._meta.read(
-                pb.Request(readdir=pb.ReadDir(ino=handle.ino, after=after, limit=self._page_entries))
-            )
+            if handle.cred is not None and handle.cred.uid and (drained := self._meta.drained()) is not None:
+                await drained  # the journal may close an old place
+            read = pb.ReadDir(ino=handle.ino, after=after, limit=self._page_entries, cred=handle.cred)
+            response = await self._meta.read(pb.Request(readdir=read))
+            while response.next_after and not (response.entries or response.eof):  # the trash hides the whole page
+                read.after = response.next_after
+                response = await self._meta.read(pb.Request(readdir=read))
             items = [DirItem(entry.name, entry.ino, entry.type, entry.cookie, None) for entry in response.entries]
             handle.uncached = page = UncachedPage(after, items, response.eof or not items, response.next_cookie)
         handle.next_cookie = page.next_cookie

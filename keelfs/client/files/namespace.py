@@ -14,16 +14,21 @@ from collections.abc import Awaitable
 from functools import lru_cache
 from typing import Final
 
-from keelfs.base.errors import FsError
+from keelfs.base.bounded import Recent
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, type_of
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.permission import enforced_cred, is_identified
 from keelfs.client.files.renames import RenameTracker
+from keelfs.client.files.trash_paths import cred_for_names
 from keelfs.client.operations import Caller, DirItem
+from keelfs.core.inode.inode_flags import BARRED
 from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.core.snapshots.namespace import is_list
 from keelfs.protos import meta_pb2 as pb
 
 NAME_MAX: Final = 255
@@ -34,6 +39,7 @@ RENAME_WHITEOUT: Final = 4
 STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
 _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
+_ADMITTED_MAX: Final = 1024
 
 
 @lru_cache(1024)
@@ -52,12 +58,50 @@ class Namespace:
         self._dirs = cache.dirs
         self._files = cache.files
         self._listings = listings
+        self.trash = listings.trash
         self._repeated_lookups = cache.repeated_lookups
+        self._admitted: Recent[tuple[bytes, object], bool] = Recent(_ADMITTED_MAX)  # by a snapshot's root and a user
         self._asking: dict[tuple[int, bytes], asyncio.Event] = {}  # the lookups in flight, by directory and name
 
     # lookup
 
-    def lookup(
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
+        if parent in self._attrs.trash_owners:
+            return self._noted(parent, self._ask_in_trash(parent, name, caller), caller)
+        if is_list(parent) and caller.uid:
+            return self._find_snapshot(parent, name, caller)
+        answer = self._lookup(parent, name, caller)
+        if isinstance(answer, Attr):
+            return self.trash.note_lookup(parent, answer, caller) if self.trash.found or answer.inode_flags else answer
+        return answer and self._noted(parent, answer, caller)
+
+    async def _noted(self, parent: int, answer: Awaitable[Attr | None], caller: Caller) -> Attr | None:
+        attr = await answer
+        return attr and self.trash.note_lookup(parent, attr, caller)
+
+    async def _find_snapshot(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
+        """Look up a snapshot. If it has barriers, the server must admit the caller once (snapshots/former_barriers.py)."""
+        if not caller.enforce and is_identified(caller):
+            caller = caller._replace(enforce=True, groups=tuple(enforced_cred(caller).groups))
+        attr = await result_of(self._lookup(parent, name, caller))
+        user = caller.uid, caller.gid, caller.groups
+        if attr is not None and attr.inode_flags & BARRED and not self._admitted.get((attr.raw, user)):
+            attr = await self.ask_server(self._dirs.at(parent), name, caller)
+            if attr is not None:
+                self._admitted.put((attr.raw, user), True)
+        return attr
+
+    async def _ask_in_trash(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
+        cred = cred_for_names(self._attrs.trash_owners.get(parent, caller.uid), caller)
+        if cred.uid and (drained := self._meta.drained()) is not None:  # the journal may close an old place
+            await drained
+        tick = self._attrs.tick
+        with ignoring(errno.ENOENT):
+            response = await self._meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred)))
+            return await self._cache.shown(self._cache.learn(response.attr, tick))
+        return None
+
+    def _lookup(
         self, parent: int, name: bytes, caller: Caller, *, may_wait: bool = True
     ) -> Attr | Awaitable[Attr | None] | None:
         if (self._repeated_lookups.pids and self._must_hold(parent, name, caller)) or self._cache.always_asks:
@@ -85,7 +129,7 @@ class Namespace:
         """Ask for a name, unless a lookup in flight brings it into the cache. The ranks of a job all want the same names."""
         if (answered := self._asking.get((parent, name))) is not None:
             await answered.wait()
-            return await result_of(self.lookup(parent, name, caller, may_wait=False))
+            return await result_of(self._lookup(parent, name, caller, may_wait=False))
         self._asking[parent, name] = asyncio.Event()
         try:
             return await self._ask(parent, name, caller)
@@ -206,6 +250,7 @@ class Namespace:
         return attr
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
+        await self.trash.require_changeable(ino, caller)
         link = pb.Link(ino=ino, parent=parent, name=name, cred=cred_of(caller))
         attr, _ = await self.make(pb.Request(link=link), parent, name)
         file = self._files.get(ino)

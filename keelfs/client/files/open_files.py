@@ -28,6 +28,7 @@ from keelfs.client.data.data_api import DataPath, FileData
 from keelfs.client.files.kernel_file import KernelFile, access_of
 from keelfs.client.operations import FIXED_FL, DirItem
 from keelfs.objects.slices import ChunkMap
+from keelfs.protos import meta_pb2 as pb
 
 _ACCMODE: Final = 3
 #: In the flags of a handle: it got FOPEN_DIRECT_IO.
@@ -351,6 +352,7 @@ class DirHandle:
     next_cookie: int = 0  # of the directory, when those entries were read
     window: CachedDirectory | None = None
     uncached: UncachedPage | None = None  # the last page, if the listing could not be cached
+    cred: pb.Cred | None = None  # the reader, if the entries depend on that (trash_paths.py)
     # The kernel's copy of the listing, which reads through this handle fill.
     fills: KernelListing | None = None
     # The last AttrCache tick at which this handle was known to have added no outdated entry to the kernel's copy.

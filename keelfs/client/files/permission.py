@@ -16,6 +16,7 @@ caller is reliable while it waits for our answer: its PID cannot be reused, and 
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
@@ -26,7 +27,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.mount_table import FS_TYPE, parse_mounts, table_lines
-from keelfs.base.process_ids import has_own_proc
+from keelfs.base.process_ids import has_own_proc, proc_path
 from keelfs.base.user_namespace import IdRange, id_ranges
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
@@ -42,6 +43,8 @@ CAP_SYS_ADMIN: Final = 21
 CAP_MKNOD: Final = 27
 CAP_SETFCAP: Final = 31
 _GROUP_PAIRS_MAX: Final = 1024  # that `is_certain_to_open` tries
+_SLEEP_POLLS_MAX: Final = 1000
+_SLEEP_POLL_S: Final = 0.001
 _PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 
@@ -241,6 +244,22 @@ def is_setgid_program(mode: int) -> bool:
 def is_lent_root(caller: Caller) -> bool:
     """Return whether the request has uid 0 although its process does not run as root, as with overlayfs."""
     return caller.uid == 0 and _Process(caller).is_borrowing()
+
+
+async def inode_of_descriptor(pid: int) -> int | None:
+    """If a waiting thread's system call acts on a descriptor, as fchmod does, return that file's inode number.
+
+    Returns None for a call that takes a path, and if /proc does not tell. The number needs Linux 5.14.
+    """
+    try:
+        for _ in range(_SLEEP_POLLS_MAX):
+            if (call := proc_path(pid, "syscall").read_text().split()) != ["running"]:
+                info = proc_path(pid, f"fdinfo/{int(call[1], 16)}").read_text().split()
+                return int(info[info.index("ino:") + 1])
+            await asyncio.sleep(_SLEEP_POLL_S)  # it has sent its request, and is about to sleep
+    except (OSError, ValueError, IndexError):
+        pass
+    return None
 
 
 def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool | None:

@@ -36,6 +36,7 @@ from keelfs.core.model import Ino
 from keelfs.core.operations import SUBJECTS, changes_that, changes_with
 from keelfs.core.snapshots import namespace
 from keelfs.core.tree import trash
+from keelfs.core.tree.old_places import has_hidden_entries
 from keelfs.protocol.wire import accept, encode_success
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -170,6 +171,8 @@ class Router:
             return None
         if kind == "read_slices" and message.ino in self.state.in_trash:
             return None
+        if kind == "readdir" and self._may_hide(message.ino, message):
+            return None
         try:
             response = handler(self.state.store, message)
         except errors.FsError as refusal:
@@ -184,6 +187,8 @@ class Router:
         except errors.CorruptState:
             # The read needs a record that is not in the local state (local_reads.py).
             return None
+        if kind == "lookup" and self._may_hide(message.parent, message):
+            return None
         if kind == "open" or (kind == "lookup" and message.hold):
             # The service evicts files from the trash even under a lease. It must see the open, or it could delete an open file.
             if (ino := Attr(response.attr).ino) in self.state.in_trash:
@@ -192,6 +197,12 @@ class Router:
             # would not be reported as open when it leaves the local state.
             self._link.session.hold(ino)
         return self._done(response)
+
+    def _may_hide(self, directory: int, message: pb.Lookup | pb.ReadDir) -> bool:
+        """Whether the trash may hide names from this caller. Only the service knows their old places."""
+        if directory not in self.state.in_trash or not has_hidden_entries(self.state.inode(directory)):
+            return False
+        return not message.HasField("cred") or message.cred.skip_checks or message.cred.uid != 0
 
     def _ask(self, request: pb.Request, tick: int) -> _Answer:
         answer = self._link.sender.send(request, change=False)

@@ -74,9 +74,13 @@ def apply(run: OpenRun, op: Rename) -> Result:
         _require_depth(txn, ctx, inode, source.inode, target.inode)
         if exchange and victim is not None:
             _require_depth(txn, ctx, victim, target.inode, source.inode)
+    if inode.flags & TRASHED:
+        inode = trash.without_gates(txn, ctx, inode)
+        move = move._replace(inode=inode)
     if op.flags == RENAME_RESTORE and inode.flags & TRASHED:
         confined = barriers.confine_restored(txn, ctx, inode, op.parent2, op.cred.uid)
-        losses = Losses().add([Loss.NARROWED] if confined != inode else [])
+        is_lost = {Loss.OWNER: confined.uid != inode.uid, Loss.NARROWED: confined._replace(uid=inode.uid) != inode}
+        losses = Losses().add([loss for loss in is_lost if is_lost[loss]])
         return _replace(run, op, move._replace(inode=confined), None)._replace(detail=losses.encode())
     return _exchange(run, op, move) if exchange else _replace(run, op, move, whiteout)
 

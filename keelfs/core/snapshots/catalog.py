@@ -49,6 +49,16 @@ class Scope(IntEnum):
 LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: TRASH | NODUMP, Scope.TASK: 0}
 
 
+class Barrier(NamedTuple):
+    """The permissions that a directory above a snapshot had (former_barriers.py). `access` is its ACL in hex, or empty."""
+
+    depth: int
+    uid: int
+    gid: int
+    mode: int
+    access: str
+
+
 class Snapshot(NamedTuple):
     """The stored record of a snapshot."""
 
@@ -68,6 +78,7 @@ class Snapshot(NamedTuple):
     above: tuple[int, ...] = ()
     creator: int = 0  # a hash of the identity that created it (`creator_of`)
     uid: int = 0  # the user who created it; 0 for root and for the service
+    barriers: tuple[Barrier, ...] = ()  # since format 11
 
     @property
     def version(self) -> int:
@@ -141,13 +152,17 @@ def first_number(version: int) -> int:
 
 def encode(snapshot: Snapshot) -> bytes:
     texts = {"name": snapshot.name.decode("latin-1"), "path": snapshot.path.decode("latin-1")}
-    return codec.MARK + json.dumps(snapshot._asdict() | texts, separators=(",", ":")).encode()
+    fields = snapshot._asdict() | texts
+    if not snapshot.barriers:
+        del fields["barriers"]  # as in format 10
+    return codec.MARK + json.dumps(fields, separators=(",", ":")).encode()
 
 
 @lru_cache(256)
 def decode(value: bytes) -> Snapshot:
     try:
         snapshot = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
+        barriers = tuple([Barrier(*barrier) for barrier in snapshot.barriers])
         numbers = (
             snapshot.number,
             snapshot.volume,
@@ -158,13 +173,17 @@ def decode(value: bytes) -> Snapshot:
             snapshot.uid,
             *snapshot.payers,
             *snapshot.above,
+            *[number for barrier in barriers for number in barrier[:4]],
         )
         texts: tuple[object, ...] = (snapshot.name, snapshot.path, snapshot.period, *snapshot.holds)
+        texts += tuple([barrier.access for barrier in barriers])
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
         name, path = (str(text).encode("latin-1") for text in texts[:2])
         holds, payers, above = tuple(snapshot.holds), tuple(snapshot.payers), tuple(snapshot.above)
-        return snapshot._replace(name=name, path=path, scope=Scope(snapshot.scope), holds=holds, payers=payers, above=above)
+        return snapshot._replace(
+            name=name, path=path, scope=Scope(snapshot.scope), holds=holds, payers=payers, above=above, barriers=barriers
+        )
     except (ValueError, TypeError) as error:
         raise CorruptState(f"not the record of a snapshot: {error}") from error
 

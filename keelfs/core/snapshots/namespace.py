@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import BARRED
 from keelfs.core.model import DIRECTORY_SIZE, DIRECTORY_TYPE, FIRST_COOKIE, Ino, Inode
 from keelfs.core.result import Arrivals
 from keelfs.core.snapshots import catalog, history
@@ -205,6 +206,9 @@ class WithSnapshots:
         ino = number - upper
         if kind == keys.INODE:
             if ino == view.snapshot.directory:
+                if view.snapshot.barriers:
+                    root = codec.decode_inode(ino, value)
+                    value = codec.encode_inode(root._replace(flags=root.flags | BARRED))
                 return codec.with_parent(value, list_of(ino) if has_list(self._txn, self._live(ino)) else 0)
             parent = codec.inode_parent(value)
             return codec.with_parent(value, parent and upper | parent)

@@ -7,18 +7,19 @@ permissions (inode/protection.py).
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import keys
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context
 from keelfs.core.entry import Cred
-from keelfs.core.inode import acl_store, ancestors, inode_flags, usage, xattrs
+from keelfs.core.inode import acl_store, inode_flags, usage, xattrs
 from keelfs.core.inode.protection import CLOSED, UMASK, Loss, Permissions, lost_barriers
 from keelfs.core.model import Inode
-from keelfs.core.space import budgets, quotas
-from keelfs.core.tree import trash
+from keelfs.core.space import quotas
+from keelfs.core.tree.trash import GATED, former_parent, walk_up
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Limits on how many ancestors and ACL bytes are examined. To be safe, an unexamined ancestor of the source is assumed to admit
@@ -58,34 +59,6 @@ def own_protection(txn: ReadTxn, parent: Inode, directory: Inode, cred: Cred) ->
     return permissions_of(txn, directory).lost_in(recreated, Loss.PERMISSIONS) + [loss for loss in is_lost if is_lost[loss]]
 
 
-def former_parent(txn: ReadTxn, inode: Inode) -> int:
-    """Return the inode's parent or, for an entry of the trash, the directory from which it was removed."""
-    removal = budgets.find(txn, inode.ino) if inode.flags & inode_flags.TRASHED else None
-    if (
-        removal is None
-        or removal.stage is not budgets.Stage.KEPT
-        or txn.get(keys.listing(inode.parent, removal.cookie)) is None
-    ):
-        return inode.parent
-    return trash.origin_of(trash.label_at(txn, inode, removal), None)[0]
-
-
-def walk_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS)) -> Iterator[Inode | None]:
-    """Yield a directory and its ancestors up to `top`. Entries of the trash are followed to their former parents.
-
-    The last item is None if the walk cannot reach `top`.
-    """
-    for _ in range(levels):
-        if (value := txn.get(keys.inode(ino))) is None:
-            break
-        directory = codec.decode_inode(ino, value)
-        yield directory
-        if ino == top:
-            return
-        ino = former_parent(txn, directory)
-    yield None
-
-
 def between(txn: ReadTxn, source: Iterable[Inode | None], target: Iterable[Inode | None], uid: int) -> list[Permissions]:
     """Return the barriers that no longer protect an inode when it moves from the ancestors `source` to the ancestors `target`.
 
@@ -122,7 +95,10 @@ def _closed(txn: ReadTxn, directories: Iterable[Inode | None]) -> list[Permissio
 
 
 def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid: int) -> Inode:
-    """Narrow the permissions of an entry of the trash that is about to move to `target`. The caller stores the inode."""
+    """Narrow the permissions of an entry of the trash that is about to move to `target`. The caller stores the inode.
+
+    If a directory above the old place may have kept the owner out, the entry goes to `uid`, who restores it.
+    """
     target_chain = ctx.accounting.above(target)
     common = set(target_chain)
     source: list[Inode | None] = []
@@ -133,9 +109,10 @@ def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid
         source.append(directory)
     target_dirs = islice(walk_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(target_chain))
     before = permissions_of(txn, inode)
-    after = before.behind(between(txn, source, target_dirs, uid))
+    lost = between(txn, source, target_dirs, uid)
+    after = before.copied_by(uid, lost) if formats.of_state(txn) >= GATED else before.behind(lost)
     if after.access != before.access:  # the ACL keeps its size, so no account changes
         number = acl_store.use(txn, inode.volume, after.access)
         acl_store.release(txn, inode.acl)
         inode = inode._replace(acl=number)
-    return inode._replace(mode=after.mode)
+    return inode._replace(mode=after.mode, uid=after.uid)  # no owner is charged for an entry of the trash

@@ -26,11 +26,12 @@ from keelfs.core.data import extents
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions, xattrs
-from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED, UNOWNED
+from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED, TRASH, UNOWNED
 from keelfs.core.inode.permission import EXEC, READ, allowed, in_group
 from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.core.model import ClonePiece, Inode
-from keelfs.core.tree import barriers
+from keelfs.core.tree import barriers, trash
+from keelfs.core.tree.old_places import has_hidden_entries
 from keelfs.core.txn import ReadTxn
 
 #: An inode whose attributes and extents are larger than this is split into several pieces.
@@ -128,6 +129,8 @@ def require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Le
     """Raise EACCES or EPERM unless `cred` may copy the inode itself."""
     if _is_real_root(cred):
         return
+    if cred.uid and inode.flags & TRASH:
+        raise FsError(errno.EACCES, f"{_display_path(trail, name)} belongs to the trash itself; name one of its entries")
     if inode.mode >> 12 in _DEVICES:
         raise FsError(
             errno.EPERM, f"{_display_path(trail, name)} is a device node, which only root can copy, with all its capabilities"
@@ -156,6 +159,8 @@ def _with_permissions(
     before = after = barriers.permissions_of(txn, inode)
     if cred.uid:
         after = before.owned_by(cred.uid, inode.gid if in_group(cred, inode.gid) else cred.gid)
+    if has_hidden_entries(inode):  # a copy would hide none of them from their owner
+        after = after.owned_by(0, inode.gid)
     after = after.copied_by(cred.uid, lost_barriers) if lost_barriers else after
     losses = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
     flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags
@@ -177,7 +182,7 @@ def _inode_pieces(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> 
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
             size += _weight(value)
-        elif key[9:] not in (junctions.TARGET, xattrs.POLICY) and (
+        elif key[9:] not in (junctions.TARGET, xattrs.POLICY, trash.GATES) and (
             _is_real_root(cred) or not key[9:].startswith(_ROOT_ONLY_XATTRS)
         ):
             attributes.append((key[9:], value))

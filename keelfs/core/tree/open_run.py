@@ -52,6 +52,7 @@ class OpenDirectory:
     is_removed: bool | None = None  # caches OpenRun.is_removed
     has_trash: bool | None = None  # caches trash.is_enabled_for
     budgets: tuple[bytes, ...] | None = None  # caches Removals.limited_above
+    gates: dict[int, bytes] = field(default_factory=dict)  # caches the encoded gates on the way here, by user
 
 
 class OpenRun:

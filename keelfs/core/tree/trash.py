@@ -7,8 +7,8 @@ Rules
  - Whiteouts (character devices 0:0, with which overlayfs marks removed names) are not kept.
  - A file with other names is only unlinked. Anything removed inside the trash, or in a tree that is being removed, is deleted.
  - `.trash` and its hour directories ("hours") belong to root. Each directory inside an hour belongs to the user whose files it
-   holds. So the kernel's usual permission checks control who sees what. Users cannot change these directories, and only
-   removals add entries to them (inode_flags.TRASH).
+   holds, and admits nobody else. That user sees only the entries whose old place is within reach (old_places.py). Users cannot
+   change these directories, and only removals add entries to them (inode_flags.TRASH).
  - A removed file leaves all quotas, and counts in budgets instead (space/budgets.py). What does not fit there is deleted at
    once: a removal is never refused because of the trash.
  - An hour's directory is named after the time of day, which may be wrong. So its btime holds the end of the hour in steady
@@ -23,11 +23,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import xattrs
-from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
+from keelfs.core.inode import ancestors, gates, xattrs
+from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.inode.usage import ledger
 from keelfs.core.model import LINK_MAX, NAME_MAX, Inode
 from keelfs.core.space import budgets
@@ -42,6 +43,17 @@ NAME: Final = b".trash"
 #: The name of a trash entry includes the inode number of its former directory. If the entry is loaded from a dump that lacks
 #: this directory, the number gets this bit, so that it matches no inode.
 GONE: Final = 1 << 63
+#: The extended attribute with the gates that were on the owner's way to an entry's old place, if there were any.
+GATES: Final = b"trusted.keelfs.gates"
+#: The format from which removals store GATES, and snapshots their barriers.
+GATED: Final = 11
+#: Marks an owner's directory that was created in that format, so that an entry without GATES had none. This is the sticky bit,
+#: which has no effect in a private directory, and which a dump keeps.
+HAS_GATES: Final = 0o1000
+
+#: A removal examines at most this many directories and bytes of their ACLs. Beyond that, the entry is left to root.
+_GATE_LEVELS_MAX: Final = 256
+_GATE_ACL_BYTES_MAX: Final = 64 << 10
 
 _TYPE: Final = 0o170000
 _DIR: Final = 0o040000
@@ -118,7 +130,9 @@ def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost
     trashed = directory.move_name(txn, ctx, inode, parent, owner_dir.inode.ino)
     label = label_of(parent, inode.ino, name)
     if len(label) == NAME_MAX:
-        trashed = _store_full_name(txn, ctx, trashed, name)
+        trashed = _set_attribute(txn, ctx, trashed, FULL_NAME, name)
+    if inode.uid and formats.of_state(txn) >= GATED:
+        trashed = _set_attribute(txn, ctx, trashed, GATES, _gates_for(run, source, inode.uid) or None)
     trashed = removals.keep(trashed, cookie, accounts)
     directory.put_entry(txn, owner_dir.inode.ino, label, inode.ino, inode.mode >> 12, cookie)
     return Lost(trashed, (*arrivals, (run.touch(owner_dir, is_dir, cookie + 1), label)))
@@ -143,6 +157,53 @@ def origin_of(label: bytes, full_name: bytes | None) -> tuple[int, bytes]:
     return int(parent), full_name or name if len(label) == NAME_MAX else name
 
 
+def former_parent(txn: ReadTxn, inode: Inode) -> int:
+    """Return the inode's parent or, for an entry of the trash, the directory from which it was removed."""
+    removal = budgets.find(txn, inode.ino) if inode.flags & TRASHED else None
+    if removal is None or removal.stage is not Stage.KEPT or txn.get(keys.listing(inode.parent, removal.cookie)) is None:
+        return inode.parent
+    return origin_of(label_at(txn, inode, removal), None)[0]
+
+
+def walk_up(txn: ReadTxn, ino: int, top: int = 0, levels: int = len(ancestors.LEVELS)) -> Iterator[Inode | None]:
+    """Yield a directory and its ancestors up to `top`, or to the volume's root if that is 0.
+
+    Entries of the trash are followed to their former parents. The last item is None if the walk cannot reach its end.
+    """
+    for _ in range(levels):
+        if (value := txn.get(keys.inode(ino))) is None:
+            break
+        directory = codec.decode_inode(ino, value)
+        yield directory
+        if ino == top or (not top and _is_root(txn, directory)):
+            return
+        ino = former_parent(txn, directory)
+    yield None
+
+
+def _is_root(txn: ReadTxn, directory: Inode) -> bool:
+    return bool(directory.nlink) and not directory.parent and txn.get(keys.detached(directory.volume, directory.ino)) is None
+
+
+def _gates_for(run: OpenRun, source: OpenDirectory, uid: int) -> bytes:
+    """Return the encoded gates between the volume's root and a directory for the owner of an inode that is removed from it."""
+    if not uid or (source.cred is not None and source.cred.uid == uid):  # the owner has come here
+        return b""
+    if uid not in source.gates:
+        path: list[Inode | None] = []
+        acl_bytes = 0
+        for ancestor in walk_up(run.txn, source.inode.ino, levels=_GATE_LEVELS_MAX):
+            acl_bytes += ancestor.attribute_bytes if ancestor is not None and ancestor.acl else 0
+            path.append(ancestor if acl_bytes <= _GATE_ACL_BYTES_MAX else None)
+        source.gates[uid] = gates.encode(gates.of_path(run.txn, path, uid))
+    return source.gates[uid]
+
+
+def without_gates(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
+    """Drop the gates of an entry that leaves the trash. The caller stores the inode."""
+    return _set_attribute(txn, ctx, inode, GATES, None) if formats.of_state(txn) >= GATED else inode
+
+
 def _owner_directory(run: OpenRun, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> OpenDirectory:
     """Return the trash directory for the current hour and the inode's owner, creating it if necessary. Raises FsError."""
     ctx = run.ctx
@@ -153,9 +214,10 @@ def _owner_directory(run: OpenRun, inode: Inode, arrivals: list[tuple[Inode, byt
     trash = of_volume(run.txn, inode.volume)
     assert trash is not None
     ino = trash.ino
+    has_gates = inode.uid and formats.of_state(run.txn) >= GATED
     for name, uid, mode, flags in (
         (hour_name(ctx.wall_ns), 0, 0o755, IMMUTABLE | TRASH),
-        (b"%d" % inode.uid, inode.uid, 0o700, TRASH),
+        (b"%d" % inode.uid, inode.uid, 0o700 | (HAS_GATES if has_gates else 0), TRASH),
     ):
         entry = directory.find(run.txn, ino, name)
         ino = _make_trash_dir(run, run.open(ino), name, uid, mode, flags, arrivals) if entry is None else entry.ino
@@ -181,11 +243,17 @@ def _make_trash_dir(
     return inode.ino
 
 
-def _store_full_name(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes) -> Inode:
-    key = keys.xattr(inode.ino, FULL_NAME)
-    updated = xattrs.changed(inode, FULL_NAME, txn.get(key), name)
+def _set_attribute(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, value: bytes | None) -> Inode:
+    key = keys.xattr(inode.ino, name)
+    before = txn.get(key) if inode.xattr_list else None
+    if before is None and value is None:
+        return inode
+    updated = xattrs.changed(inode, name, before, value)
     ctx.accounting.change_inode(inode, updated)
-    txn.put(key, name)
+    if value is None:
+        txn.delete(key)
+    else:
+        txn.put(key, value)
     return updated
 
 

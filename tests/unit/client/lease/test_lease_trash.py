@@ -141,7 +141,7 @@ async def test_an_eviction_from_the_trash_ends_the_lease_on_the_trash_directory(
 async def test_an_open_file_survives_its_removal_from_a_leased_trash_directory(both):
     await fill_trash(both, 1)
     leaseholder, path = both.one, (await remove_until_leased(both.one))[0]
-    ino = await leaseholder.ino(path)
+    ino = int(path.rpartition("/")[2].split("-")[1])  # as by a bind mount; a path in the trash allows no writer
     handle = await open_removed(leaseholder, ino)
     assert both.harness.server.leader_state.tables.open_files.held(ino)
     assert (await leaseholder.meta.read(pb.Request(read_slices={"ino": ino, "chunks": 1}))).extents

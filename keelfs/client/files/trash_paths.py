@@ -1,0 +1,119 @@
+"""The client's part in protecting the trash: says who asks for its names, and refuses changes through them.
+
+Which names a user's directory in the trash has depends on the caller's groups (core/tree/old_places.py). So every lookup and
+listing there goes to the server, and neither the client nor the kernel caches the names.
+
+A removed file cannot be changed by its path in the trash, but a descriptor from before the removal works as on Linux. The
+server cannot tell the two apart, and FUSE sends the same request for chmod and fchmod. But the kernel caches no name of an
+entry, so a path that leads through one causes a lookup here. A change is therefore refused if the inode's entry has been looked
+up, unless the inode was open before that. If the thread that looked it up changes such an inode, its system call decides.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr, nlink_of, parent_of, type_of, with_flag
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.permission import enforced_cred, inode_of_descriptor, is_identified
+from keelfs.client.operations import Caller, DirItem
+from keelfs.core.inode.ancestors import LEVELS
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.core.snapshots.numbering import split
+from keelfs.protos import meta_pb2 as pb
+
+_FOUND_MAX: Final = 50_000
+_PIDS_MAX: Final = 16
+
+
+def cred_for_names(owner: int, caller: Caller) -> pb.Cred:
+    """Return the credentials for a lookup or a listing in a user's directory in the trash."""
+    if caller.enforce:
+        return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups)
+    if caller.uid != owner:  # the kernel has let the caller into a directory of mode 700, so it has root's capabilities
+        return pb.Cred(uid=0, gid=0)
+    return enforced_cred(caller) if is_identified(caller) else pb.Cred(uid=caller.uid, gid=caller.gid, skip_checks=True)
+
+
+def _has_links(attr: Attr) -> bool:
+    return nlink_of(attr) > 1 and type_of(attr) != DIRECTORY_TYPE
+
+
+class TrashPaths:
+    """Remembers what was reached by a path in the trash."""
+
+    def __init__(self, cache: MetadataCache) -> None:
+        self._cache = cache
+        self._attrs = cache.attrs
+        #: The entries that were looked up, and by which threads.
+        self.found: BoundedMap[int, tuple[int, ...]] = BoundedMap(_FOUND_MAX)
+        self._linked: BoundedMap[tuple[int, int], int] = BoundedMap(_FOUND_MAX)  # by inode and thread: its last directory
+        self._opened: BoundedMap[int, None] = BoundedMap(_FOUND_MAX)  # the inodes that are open only by such paths
+
+    def note_lookup(self, parent: int, attr: Attr, caller: Caller) -> Attr:
+        """Note the result of a lookup, and return it for the kernel, which caches no name with the flag TRASHED."""
+        ino = attr.ino
+        if attr.inode_flags & TRASHED:
+            # The kernel repeats a lookup of the old name until it has dropped that, and may still get the removed inode.
+            if parent == parent_of(attr) and caller.pid not in (pids := self.found.get(ino, ())):
+                self.found.put(ino, (*pids[1 - _PIDS_MAX :], caller.pid))
+        elif _has_links(attr):
+            # A file with several names has no parent, and may have a name outside the trash too.
+            if self._found_above(parent) is not None:
+                self._linked.put((ino, caller.pid), parent)
+                return with_flag(attr, TRASHED)
+            self._linked.pop((ino, caller.pid), None)
+        return attr
+
+    def note_open(self, ino: int, caller: Caller) -> None:
+        """Call this before a file or a directory is opened."""
+        if self._found_for(ino, caller) is None:
+            self._opened.pop(ino, None)
+        elif not self._is_open(ino):
+            self._opened.put(ino, None)
+
+    async def require_changeable(self, ino: int, caller: Caller) -> None:
+        """Raise EPERM if the caller has reached the inode by a path in the trash."""
+        if self.found and await self.is_sealed(ino, caller):
+            raise FsError(errno.EPERM, f"inode {ino} is in the trash, where nothing can be changed; restore it first")
+
+    async def is_sealed(self, ino: int, caller: Caller) -> bool:
+        pids = self._found_for(ino, caller)
+        if pids is None:
+            return False
+        if ino in self._opened or not self._is_open(ino):
+            return True
+        if caller.pid not in pids:
+            return False
+        used = None if self._cache.kernel is None else await inode_of_descriptor(caller.pid)
+        return used is None or split(used)[1] != ino  # below a junction, programs see more bits
+
+    def for_listing(self, directory: int, items: list[DirItem]) -> list[DirItem]:
+        """Leave out the attributes of files with several names in the trash, so that the kernel must look them up."""
+        if self._found_above(directory) is None:
+            return items
+        return [item._replace(attr=None) if item.attr and _has_links(item.attr) else item for item in items]
+
+    def _is_open(self, ino: int) -> bool:
+        file = self._cache.files.get(ino)
+        return (file is not None and file.opens > 0) or any(handle.ino == ino for handle in self._cache.handles.dirs.values())
+
+    def _found_for(self, ino: int, caller: Caller) -> tuple[int, ...] | None:
+        return self._found_above(self._linked.get((ino, caller.pid), ino))
+
+    def _found_above(self, ino: int) -> tuple[int, ...] | None:
+        """If an inode is in the trash, return the threads that have looked up its entry.
+
+        A path that has led to the inode has also brought the attributes of its directories into the cache.
+        """
+        for _ in LEVELS:
+            if (attr := self._attrs.get_watched(ino)) is None:
+                break
+            if attr.inode_flags & TRASHED:
+                return self.found.get(ino)
+            ino = parent_of(attr)
+        return None
