@@ -39,6 +39,7 @@ class Context(NamedTuple):
       `wall_ns` jump.
     - `wall_ns`: the entry's time of day.
     - `identity`: the identity that requested the change, if the change does not come from a session.
+    - `overdrafts`: for an accepted change, collects the bytes that have exceeded a quota (overdraft.py).
     """
 
     version: int
@@ -51,6 +52,7 @@ class Context(NamedTuple):
     wall_ns: int
     identity: str = ""
     is_late: bool = False
+    overdrafts: list[int] | None = None
 
     def ctime_ns(self, at_ns: int = 0) -> int:
         """Return the ctime for a change that was made at `at_ns`, or at `now_ns` if `at_ns` is 0.

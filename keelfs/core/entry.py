@@ -823,6 +823,7 @@ class Item(NamedTuple):
     ticket: bytes = b""  # deduplicates the operation across sessions (receipts.py)
     first_change: int = 0
     last_change: int = 0
+    is_accepted: bool = False  # a program has been told that it succeeded, so it may exceed quotas (overdraft.py)
     incomplete: Incomplete | None = None
 
 

@@ -297,8 +297,10 @@ def _apply_item(
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), so its result was deleted")
     is_numbered = bool(item.last_change and item.at_ns and session) and formats.of_state(txn) >= formats.NUMBERED
+    change_ns = journal_time(item.at_ns, now_ns)
+    overdrafts: list[int] | None = [] if item.is_accepted else None
     if is_numbered and not seq:
-        ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, 0, accounting, *times)
+        ctx = Context(version, change_ns, session, volume, 0, accounting, *times, "", False, overdrafts)
         return refusal or _apply_held(txn, ctx, item, codec.Acked(acked, volume, 0, journaled, leased_until, last_change))
     if not seq:
         return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times, item.identity), item.op)
@@ -313,8 +315,7 @@ def _apply_item(
     # quarantine would be reported as failed.
     if refusal is not None:
         return refusal
-    change_ns = journal_time(item.at_ns, now_ns)
-    ctx = Context(version, change_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
+    ctx = Context(version, change_ns, session, volume, seq, accounting, entry_ns, now_ns, "", item.is_late, overdrafts)
     if item.after > journaled:
         # The mount based this change on an earlier one that has not taken effect, so applying it could do something other than
         # what the mount's programs have seen.
@@ -365,9 +366,10 @@ def _apply_held(txn: WriteTxn, ctx: Context, item: Item, acked: codec.Acked) -> 
 
 def _run(txn: WriteTxn, ctx: Context, op: entry.Op) -> Result:
     try:
-        return OPS[type(op)].apply(txn, ctx, op)
+        result = OPS[type(op)].apply(txn, ctx, op)
     except FsError as refusal:
         return Result(refusal.errno, refusal.detail)
+    return result._replace(overdraft_bytes=sum(ctx.overdrafts)) if ctx.overdrafts else result
 
 
 def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:

@@ -40,6 +40,7 @@ class Result(NamedTuple):
     deleted   sweep: the inodes that no longer exist; not stored
     directories    sweep: (inode, parent, name) for each directory that lost its name inside a removed tree; not stored
     position  a mirrored record: the count and the epoch of the state's position after it; not stored
+    overdraft_bytes  how much an accepted change has added although a quota was full (overdraft.py); not stored
     """
 
     errno: int = 0
@@ -61,3 +62,4 @@ class Result(NamedTuple):
     deleted: tuple[int, ...] = ()
     directories: tuple[tuple[int, int, bytes], ...] = ()
     position: tuple[int, int] = (0, 0)
+    overdraft_bytes: int = 0

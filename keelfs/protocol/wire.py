@@ -434,9 +434,8 @@ def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
 def item_of(request: meta_pb2.Request, op: ops.Op, session: int, seq: int, acked_seq: int, identity: str = "") -> ops.Item:
     """Return the log's item for a client's change, whose operation is `op`."""
     m = request
-    return ops.Item(
-        session, seq, acked_seq, op, m.at_ns, identity, m.after, m.late, m.seen, False, m.ticket, m.first_change, m.last_change
-    )
+    marks = m.ticket, m.first_change, m.last_change, m.accepted
+    return ops.Item(session, seq, acked_seq, op, m.at_ns, identity, m.after, m.late, m.seen, False, *marks)
 
 
 def without_padding(request: meta_pb2.Request, kind: str) -> bytes:

@@ -177,6 +177,9 @@ class LeaderAuthority(Authority):
             needed_bytes = 0  # that commit is already applied and charged
         return self.tables.reservations.reserve(session.id, inode, needed_bytes, request.wanted, renews=request.renews)
 
+    def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
+        return self.tables.overdrafts.left_for_mappings(session, inode)
+
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from keelfs.core import machine
 from keelfs.core.entry import CloseSession, Item, Result, SetLock
+from keelfs.metaserver.lease.overdrafts import Overdrafts
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.resources import ServerResources
@@ -23,6 +24,7 @@ class LeaderTables(SessionTables):
         super().__init__(resources, sessions, self.leases.covers)
         self._txn = resources.store
         self.reservations: Final = Reservations(resources.store, resources.clock, resources.time.steady_ns, self)
+        self.overdrafts: Final = Overdrafts(resources.store, self.reservations, resources.time.steady_ns)
 
     def drop_session(self, session: int) -> None:
         super().drop_session(session)
@@ -30,10 +32,16 @@ class LeaderTables(SessionTables):
 
     def ask_to_return(self, session: int, pool: int) -> bool:
         """Ask a session to return unused quota reservations. Returns False if it has no stream now."""
+        return self._notify(session, Notification(quota_wanted=meta_pb2.QuotaWanted(pool=pool)))
+
+    def announce_limits_to(self, session: int) -> None:
+        self._notify(session, Notification(limits_changed=meta_pb2.LimitsChanged(limited=True)))
+
+    def _notify(self, session: int, notification: Notification) -> bool:
         live = self.sessions.get(session)
         if live is None or live.stream is None:
             return False
-        live.stream.notify(meta_pb2.Notification(quota_wanted=meta_pb2.QuotaWanted(pool=pool)))
+        live.stream.notify(notification)
         return True
 
     def announce_limits(self, volume: int, limited: bool) -> None:
@@ -55,6 +63,4 @@ class LeaderTables(SessionTables):
     def _on_unlocked(self, _: Item, result: Result) -> None:
         """Notify sessions of granted locks. A session without a stream asks for its locks when it reconnects."""
         for number, seq in result.granted:
-            waiting = self.sessions.get(number)
-            if waiting is not None and waiting.stream is not None:
-                waiting.stream.notify(Notification(lock_granted=meta_pb2.LockGranted(seq=seq)))
+            self._notify(number, Notification(lock_granted=meta_pb2.LockGranted(seq=seq)))

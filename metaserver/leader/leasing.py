@@ -46,7 +46,7 @@ class Leasing:
         self._machines = Machines(resources.config.machine, resources.replicator, tables.sessions)
         self.losses: Final = Losses(self._txn, leases, writes)
         self.admission: Final = Admission(
-            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, resources.clock
+            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, tables.overdrafts
         )
         self.held: Final = HeldChanges(
             self._txn, leases, self.admission, tables.reservations, tables.open_files, writes, resources.clock

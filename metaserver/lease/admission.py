@@ -48,6 +48,7 @@ from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.directory_renames import NOBODY, DirectoryRenames
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
+from keelfs.metaserver.lease.overdrafts import Overdrafts
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey, leasable_through
 from keelfs.metaserver.session.sessions import LiveSession
@@ -113,13 +114,14 @@ class Admission:
         table: LeaseTable,
         unlimited: Container[int],
         owners_unlimited: Container[int],
-        clock: Callable[[], float],
+        overdrafts: Overdrafts,
     ) -> None:
         self._txn = txn
         self._table = table
         self._unlimited = unlimited
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
+        self.overdrafts: Final = overdrafts
         self.removals: Final = PendingRemovals()
         self.renames: Final = DirectoryRenames(txn, table)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq

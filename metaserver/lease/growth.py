@@ -2,7 +2,7 @@
 
 Each leaseholder has a *window*: a fixed amount of quota that its unanswered changes may use. The leader keeps that much
 *headroom* free for each leaseholder (headroom.py). A change from a journal never waits for headroom, so this module enforces
-the window.
+the window. Changes that count as accepted may exceed it, because overdrafts.py bounds those.
 
 An honest mount must never be refused, because it has already reported the change as successful. So only the bytes that a
 request itself declares are counted. An estimate from the state could be too high, because the state lags behind the journal.
@@ -56,7 +56,8 @@ for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
 _UNRESERVED: Final = "the journal charges a user or group that the mount has not reserved"
 
 
-def _stated_bytes(kind: str, message: Any) -> int:
+def stated_bytes(kind: str, message: Any) -> int:
+    """Return the bytes that a request itself says it adds, including overwrites."""
     return _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0
 
 
@@ -102,16 +103,16 @@ class GrowthLimits:
         if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
-        size = _stated_bytes(kind, message)
+        size = stated_bytes(kind, message)
         try:
-            if is_limited and size and not subtree.is_whole and footprint.inodes(kind, message):
+            if is_limited and size and not (subtree.is_whole or request.accepted) and footprint.inodes(kind, message):
                 self._require_quota(subtree, kind, message, size)
             if is_limited and request.at_ns:
                 owners = [] if session.volume in self._owners_unlimited else footprint.owners(self._txn, kind, message)
                 if kind == "setattr" and owners and (inode := footprint.find(self._txn, message.ino)):
                     size = footprint.transferred_bytes(inode, message)
                 changes = footprint.count(kind, message)
-                self._take_window(session.id, subtree, request.seq, size, changes, owner_scope(session.volume, owners))
+                self._take_window(session.id, subtree, request, size, changes, owner_scope(session.volume, owners))
             if size > STEP_BYTES:
                 self._take_step(session, request.seq, size)
         except CorruptState:
@@ -126,7 +127,7 @@ class GrowthLimits:
             owners = owner_scope(session.volume, footprint.owners(self._txn, kind, message))
             if not self._table.headroom.reserved(session.id) >= set(owners):
                 raise FsError(errno.EDQUOT, _UNRESERVED)
-        return footprint.CHANGE_BYTES + _stated_bytes(kind, message)
+        return footprint.CHANGE_BYTES + stated_bytes(kind, message)
 
     def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
         """Release what `begin` has reserved for a change. `answered` is false if the change got no result."""
@@ -154,14 +155,16 @@ class GrowthLimits:
         (used, _), _ = ledger(self._txn, volume)
         return used
 
-    def _take_window(self, session: int, subtree: Subtree, seq: int, size: int, changes: int, owners: Scope) -> None:
+    def _take_window(
+        self, session: int, subtree: Subtree, request: meta_pb2.Request, size: int, changes: int, owners: Scope
+    ) -> None:
         """Charge a change to its journal's window. Raises FsError if it needs headroom that is kept for others.
 
         A journal may exceed its window as long as there is headroom, because a late journal may have been written before the
         limit was set. Likewise, a recalled journal may charge users and groups that its mount has not reserved, because it may
         have been written before the first user or group quota was set.
         """
-        window, table = self._windows[session], self._table
+        window, table, seq = self._windows[session], self._table, request.seq
         # Do not charge a resent change twice, or an honest mount could exceed its window.
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
@@ -184,7 +187,8 @@ class GrowthLimits:
             others = table.headroom.displaced(scope, pending_bytes, pending_changes) - {session}
             # The core ignores the space that snapshots retain when it checks a journal's change against a quota. So this check
             # must keep a journal that exceeds its window from using quota that snapshots already occupy.
-            if exceeds and (others or table.headroom.is_taken_by_snapshots(scope, pending_bytes, pending_changes)):
+            is_bound = exceeds and not request.accepted
+            if is_bound and (others or table.headroom.is_taken_by_snapshots(scope, pending_bytes, pending_changes)):
                 # The cost of a chown may be overestimated while other changes are pending, so let the mount retry first.
                 code = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
                 raise FsError(code, "the journal exceeds its window, and other mounts or snapshots need the headroom")

@@ -97,6 +97,7 @@ class HeldChanges:
         self._table = table
         self._admission = admission
         self._reservations = reservations
+        self._overdrafts = admission.overdrafts
         self._open_files = open_files
         self._writes = writes
         self._clock = clock
@@ -260,6 +261,7 @@ class HeldChanges:
         try:
             if stream.guard is not None:
                 stream.guard.check(request, kind)
+                request.accepted = request.accepted and self._overdrafts.is_credible(session, request, kind)
             if (refusal := self._admission.refusal(stream, request, kind)) is not None:
                 raise refusal
             self._admission.begin_growth(session, stream, request, kind)
@@ -272,6 +274,8 @@ class HeldChanges:
             return
         if commit.reserved_bytes:
             self._reservations.begin_commit(session.id, -change.number, commit.pool, commit.reserved_bytes)
+        if item.is_accepted:
+            self._overdrafts.begin(session, request.seq, request, kind)
         request.seq = 0
         self._writes.submit(item, wire.without_padding(request, kind), done, session.volume)
 
@@ -280,6 +284,7 @@ class HeldChanges:
         stream.lane.end_write(1)
         self._admission.growth.end(session.id, session.volume, change.number | _NOT_A_SEQ, answered=isinstance(outcome, Result))
         self._reservations.end_commit(session.id, -change.number)
+        self._overdrafts.end(session.id, change.number | _NOT_A_SEQ, outcome)
         self._count(journal, change, -1)
         if not isinstance(outcome, Result):
             journal.loss = journal.loss or str(outcome)

@@ -28,6 +28,7 @@ from keelfs.core.entry import (
     Op,
     Result,
     Run,
+    SetAttr,
     SetLock,
     Settle,
     change_count,
@@ -183,6 +184,10 @@ class LoggedChanges:
             raw = request.SerializeToString()
         try:
             op = _accept(request, kind)
+            is_claimed = request.accepted and stream.guard is not None
+            if is_claimed and not self.admission.overdrafts.is_credible(session, request, kind):
+                request.accepted = False
+                raw = request.SerializeToString()
             if type(op) is NoteReads:
                 op = self._without_recorded(session, request.note_reads, op)
                 if not (op.inodes or op.used):
@@ -280,6 +285,8 @@ class LoggedChanges:
             refusal = too_many_locks() if self.locks.is_full(item.session) else None
         elif type(op) is AllocateIds:
             refusal = stream.budget.take_numbers(op.count)
+        elif type(op) is SetAttr and not item.at_ns:
+            refusal = self.admission.overdrafts.refusal_to_extend(session, op)
         elif not item.at_ns and (slices := _new_slices(op)):
             refusal = self.deletes.refusal(stream.volume, self.queries.txn, name_of(session.identity), slices)
         if refusal is None:
@@ -307,6 +314,8 @@ class LoggedChanges:
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.begin_commit(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
+        if item.is_accepted:
+            self.admission.overdrafts.begin(session, item.seq, request, kind)
         if item.last_change:
             self.held.expect(item)
         stream.lane.begin_write(weight, steps)
@@ -328,6 +337,8 @@ class LoggedChanges:
         A change of file contents is answered at once, and its client then waits with AwaitAcknowledged.
         """
         stream.lane.end_write(weight, steps)
+        if item.is_accepted:
+            self.admission.overdrafts.end(item.session, item.seq, outcome)
         if item.last_change:
             self.held.answered(item, outcome)
         if stream.guard is not None:

@@ -2,8 +2,8 @@
 kept in the leader's memory only.
 
 A client buffers data and commits it later. Where a limit applies, it first reserves quota, in pieces larger than it needs now,
-so that write(2) can refuse data that would not fit. The state machine still checks every commit, so limits hold without
-reservations; these only make refusals early.
+so that write(2) can refuse data that would not fit. That decides the quota: the commit of accepted data is charged, but not
+refused (core/overdraft.py).
 
 Rules
  - A *pool* is the quota that a session has reserved in one set of limited accounts. A new reservation must fit into each of
@@ -70,6 +70,9 @@ class ReservingMounts(Protocol):
 
     def announce_limits(self, volume: int, limited: bool) -> None:
         """Notify all clients of a volume whether it has limits."""
+
+    def announce_limits_to(self, session: int) -> None:
+        """Notify one client that its volume has limits, which makes it reserve anew."""
 
 
 class Reservations:
@@ -161,13 +164,21 @@ class Reservations:
         `grants` is the number of this pool's reservations for which the client has received the answer. If it has received all,
         the call confirms that the rest of the pool is in use.
         """
-        pool = self._pools.get(number)
-        if pool is None or pool.session != session:
-            return  # the pool was dropped when the session reconnected
+        if (pool := self.pool_of(session, number)) is None:
+            return
         self._change(pool, -min(size, pool.held))
         pool.asked_s = None
         if grants == pool.grants:
             pool.confirmed_s = self._clock()
+
+    def pool_of(self, session: int, number: int) -> GrantedPool | None:
+        """Return a session's pool. Pools are dropped when their session reconnects."""
+        pool = self._pools.get(number)
+        return pool if pool is not None and pool.session == session else None
+
+    def outdate(self, session: int) -> None:
+        """Make a session give up its unused quota, and ask again which limits apply to its files."""
+        self._mounts.announce_limits_to(session)
 
     def begin_commit(self, session: int, seq: int, number: int, size: int) -> None:
         """Record that a commit in progress will take `size` bytes out of pool `number` if it succeeds.
@@ -207,8 +218,7 @@ class Reservations:
     def _on_commit(self, item: Item, _: Result) -> None:
         """Take a commit's reservation out of its pool."""
         number, size = self._pending_commits.pop((item.session, item.seq or -item.last_change), (0, 0))
-        pool = self._pools.get(number)
-        if pool is not None and pool.session == item.session:
+        if (pool := self.pool_of(item.session, number)) is not None:
             self._change(pool, -min(size, pool.held))
 
     def _on_volume_created(self, _: Item, result: Result) -> None:

@@ -1,12 +1,13 @@
-"""Quota reservations of a mount: they let write(2) fail when a byte limit is reached, instead of the later close.
+"""Quota reservations of a mount: they decide the quota when a write is accepted, because its commit is not refused for one.
 
 Before a write to a file under a limit is buffered, the mount must have reserved quota for the file's growth. The metadata
 service grants quota in pieces that last for many writes, into one pool for each set of limits. Each commit uses up its share.
 If the volume has no limits, `limited` is false, and a write checks nothing else.
 
 Rules
- - Limits are enforced even without reservations (docs/concepts/quotas.md). If a reservation is wrong, the program only gets the
-   error later, at fsync or close.
+ - If a reservation is wrong or missing, the commit takes the usage beyond the limit (core/overdraft.py). The leader then
+   announces the limits again. After each announcement, the mount returns its unused quota, and so asks before its next write.
+ - The pages of a mapping cannot be refused any more. Those that do not fit *overdraw* their pool, as far as the leader allows.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.
@@ -48,6 +49,8 @@ PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
 _RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return quota
 GIVE_UP_S: Final = 10.0
+#: How much mappings may overdraw before the mount asks the leader again.
+OVERDRAFT_STEP: Final = 8 << 20
 
 
 def units(size: int) -> int:
@@ -79,6 +82,7 @@ class FileReservation:
     tail: int
     held: int = 0
     fresh: int = 0
+    is_in_doubt: bool = False  # other limits may apply to the file now
 
     def lacks(self, growth: int) -> int:
         """Bytes to take from the pool before the file may grow by `growth` more."""
@@ -105,6 +109,8 @@ class QuotaReservation:
         self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # the requests of a running renewal, with their inodes
         self._alarm = Alarm(self._tick, clock)
         self.limited = meta.attachment.limited
+        #: The numbers of the pools that mappings have overdrawn, with the bytes that they may still take without asking.
+        self.overdrafts: dict[int, int] = {}
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, description: None
         self.attr_of: Callable[[int], Attr | None] = lambda ino: None
 
@@ -125,7 +131,7 @@ class QuotaReservation:
             if not pool.number:
                 return True
             share = self._add_share(file, pool)
-        return self._draw(share, growth)
+        return not share.is_in_doubt and self._draw(share, growth)
 
     async def reserve_for(self, file: OpenFile, offset: int, length: int, *, may_be_short: bool = True) -> int:
         """Take quota for a write, waiting if necessary. Return how many bytes may be written, which is at least one.
@@ -169,7 +175,7 @@ class QuotaReservation:
                 # Retry after the renewal. The refusal may be wrong, because a commit may have been counted twice.
                 continue
             share = self._shares.get(file.ino)
-            if not asks_for_pool and (share is None or share.pool.is_lost):
+            if not asks_for_pool and (share is None or share.pool.is_lost or share.is_in_doubt):
                 # A refusal does not name the file's pool. The write may still fit into that pool's unused quota, or into the
                 # file's last unit.
                 asks_for_pool = True
@@ -179,6 +185,43 @@ class QuotaReservation:
             if not count:
                 raise refusal
             return count
+
+    async def accept_mapped(self, file: OpenFile, offset: int, length: int) -> bool:
+        """Take quota for all these pages of a mapping, or overdraw. Return whether that has begun a new step of an overdraft.
+
+        The caller holds `file.exclusive`. Raises EDQUOT or ENOSPC only if the leader allows no overdraft.
+        """
+        share, growth = self._shares.get(file.ino), file.data.growth(offset, length)
+        if share is not None and growth and growth <= self.overdrafts.get(share.pool.number, 0):
+            self.overdrafts[share.pool.number] -= growth
+            return False
+        try:
+            await self.reserve_for(file, offset, length, may_be_short=False)
+        except FsError as refusal:
+            # After any other error the limits are unknown, which is no reason to drop the pages.
+            if refusal.errno not in (errno.EDQUOT, errno.ENOSPC) or (answer := await self._ask_about(file.ino)) is None:
+                return False
+            self._take_partial(file, offset, length)
+            self.overdrafts[answer.pool] = min(answer.overdraft_bytes, OVERDRAFT_STEP)
+            if not answer.overdraft_bytes:
+                raise
+            return True
+        return False
+
+    async def is_overdrawn(self, ino: int) -> bool:
+        """Whether mappings have overdrawn a file's pool, and its limits certainly have no room yet."""
+        answer = await self._ask_about(ino, STEP_MIN)
+        return answer is not None and answer.pool in self.overdrafts
+
+    async def _ask_about(self, ino: int, wanted_bytes: int = 0) -> pb.Response | None:
+        """Ask for a file's pool, and for quota if some is free. Return None if there is no answer, or no limit."""
+        try:
+            response = await self._meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=ino, wanted=wanted_bytes)))
+        except FsError:
+            return None
+        self._add_grant(response)
+        self._alarm.set(IDLE_S)
+        return response if response.pool else None
 
     def _take_partial(self, file: OpenFile, offset: int, length: int) -> int:
         """Take quota for as much of a write as fits, and return its length."""
@@ -200,7 +243,7 @@ class QuotaReservation:
         A request for no growth only finds the pool. No limit refuses it.
         """
         share = self._shares.get(file.ino)
-        needed_bytes = units(growth) if share is None or not growth else share.lacks(growth) - share.pool.idle
+        needed_bytes = units(growth) if share is None or not growth else max(share.lacks(growth) - share.pool.idle, 0)
         wanted_bytes = needed_bytes + (share.pool.step if share is not None else STEP_MIN)
         response = await self._meta.read(
             pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=needed_bytes, wanted=wanted_bytes))
@@ -213,6 +256,8 @@ class QuotaReservation:
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         share = self._shares.get(file.ino)
+        if share is not None:
+            share.is_in_doubt = False
         # Keep the file's share and move it to the new pool, because the file's dirty data still needs quota.
         if share is not None and share.pool.is_lost and pool.number:
             share.pool = pool
@@ -229,6 +274,8 @@ class QuotaReservation:
         pool = self._pools.setdefault(response.pool, Pool(response.pool))
         pool.idle += response.granted_bytes
         pool.grants += 1
+        if response.granted_bytes:
+            self.overdrafts.pop(pool.number, None)
         return pool
 
     def _pool_of(self, file: OpenFile) -> Pool | None:
@@ -304,12 +351,19 @@ class QuotaReservation:
         """Forget which limits apply where, after a directory was moved to another parent."""
         self._places.clear()
         self._new_directories.clear()
+        for share in self._shares.values():
+            share.is_in_doubt = True
 
     # --- notifications ------------------------------------------------------------------------------------------------
 
     def limits_changed(self, limited: bool) -> None:
         self.limited = limited
         self.moved()
+        for pool in self._pools.values():
+            if pool.idle:
+                self._return(pool.number, pool)
+        if not limited:
+            self.overdrafts.clear()
 
     def return_unused(self, number: int) -> None:
         """Give a pool's unused quota back to the leader, because other mounts need it. Reply even if there is none."""
@@ -320,7 +374,7 @@ class QuotaReservation:
         self.moved()
         for answer in self._renewal:
             answer.cancel()  # otherwise the next stream would resend it, in addition to its own renewal
-        self._renewal, self._pools = {}, {0: Pool(0)}
+        self._renewal, self._pools, self.overdrafts = {}, {0: Pool(0)}, {}
         if reason == EXPIRED:
             self._shares.clear()
         for share in self._shares.values():

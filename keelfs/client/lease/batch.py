@@ -175,7 +175,7 @@ class Batch:
         """
         if len(self._steps) == 1 and not self.files:
             return None
-        request = pb.Request(at_ns=self._at_ns)
+        request = pb.Request(at_ns=self._at_ns, accepted=True)
         run, inline_bytes = request.run, 0
         run.pool, run.reserved_bytes = self._pool, self._reserved_bytes
         for step in self._steps:

@@ -265,7 +265,7 @@ def committed_bytes(commit: pb.Request) -> int:
 def _commit_request(
     ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
 ) -> pb.Request:
-    request = pb.Request()
+    request = pb.Request(accepted=True)
     change = request.commit_slices  # filled in place: each nested constructor would copy the data again
     change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
     if dated:

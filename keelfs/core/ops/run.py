@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from keelfs.core import overdraft
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import ranges, slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse, merged
@@ -73,8 +74,11 @@ class _BufferedRun(OpenRun):
             prototype = template.inode
             cost = Cost(sum(sizes), 0, len(sizes)) if template.is_dir else Cost(sum(sizes), len(sizes), 0)
             if template.has_limits:
-                accounting.require_new_inodes(prototype.volume, {(prototype.uid, prototype.gid): cost}, 0)
-                accounting.require_directories(((prototype.parent, cost),))
+                try:
+                    accounting.require_new_inodes(prototype.volume, {(prototype.uid, prototype.gid): cost}, 0)
+                    accounting.require_directories(((prototype.parent, cost),))
+                except FsError as refusal:
+                    overdraft.take(self.txn, self.ctx, refusal, cost.bytes, inodes=len(sizes))
             accounting.charge(prototype, cost)
             accounting.add_to_directory(prototype.parent, cost)
         self._uncharged.clear()
@@ -198,7 +202,10 @@ def _require_quota_before_chown(run: OpenRun, inode: Inode, size: int) -> None:
     """Check the quotas of a file's initial owner and group, which are charged for it until the chown."""
     if run.ctx.accounting.removals.limited_owners(inode):
         run.settle()
-        run.ctx.accounting.require_new_inodes(inode.volume, {(inode.uid, inode.gid): Cost(size, 1)}, 0)
+        try:
+            run.ctx.accounting.require_new_inodes(inode.volume, {(inode.uid, inode.gid): Cost(size, 1)}, 0)
+        except FsError as refusal:
+            overdraft.take(run.txn, run.ctx, refusal, 0)  # nothing stays in these accounts
 
 
 _STEPS: Final[dict[type, Callable[[Any, Any], Result]]] = {

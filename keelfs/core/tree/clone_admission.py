@@ -51,7 +51,7 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     for _, account in ancestors:
         if not _fits(quotas.headroom(quotas.with_unnamed(account), now_ns), cost):
             amount = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
-            raise FsError(errno.EDQUOT, f"the clone needs {amount}, which would exceed a quota; see `keelfs quota list`")
+            raise FsError(errno.EDQUOT, f"the clone needs {amount}, which would exceed a quota")
     return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost_of_copy(txn, top)))
 
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import errno
 from typing import NamedTuple
 
-from keelfs.core import keys
+from keelfs.core import keys, overdraft
 from keelfs.core.context import Context
 from keelfs.core.errors import FsError
 from keelfs.core.inode import xattrs
 from keelfs.core.inode.permission import without_suid
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import AT, Inode, inode_from
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -47,7 +48,10 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     fields[AT.version] = fields[AT.data_version] = ctx.version
     updated = inode_from(fields)
     if more:
-        ctx.accounting.require_change(inode, updated)
+        try:
+            ctx.accounting.require_change(inode, updated)
+        except FsError as refusal:
+            overdraft.take(txn, ctx, refusal, bytes_of(updated) - bytes_of(inode), names=inode.nlink)
     return Contents(updated, inode)
 
 

@@ -10,13 +10,14 @@ import errno
 from dataclasses import dataclass
 from typing import Final
 
-from keelfs.core import codec, keys, numbers
+from keelfs.core import codec, keys, numbers, overdraft
 from keelfs.core.context import Context
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.inode.inode_flags import inherited
 from keelfs.core.inode.permission import S_ISGID, may_set_setgid
+from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import DEPTH_MAX, DIRECTORY_SIZE, FIRST_COOKIE, Ino, Inode
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -74,7 +75,10 @@ def prepare(
     if not is_named:
         inode = inode._replace(nlink=0, parent=0)
     template = _inherit(txn, parent, inode) if inherits else Template(inode, is_dir)
-    ctx.accounting.require_new_inode(template.inode, inode.parent)
+    try:
+        ctx.accounting.require_new_inode(template.inode, inode.parent)
+    except FsError as refusal:
+        overdraft.take(txn, ctx, refusal, bytes_of(template.inode), inodes=1)
     return template
 
 
