@@ -52,3 +52,10 @@ def renew_certificate(for_machines: str, in_pods: bool | None = None) -> str:
 def store_keys(in_pods: bool | None = None) -> str:
     """Say where the servers get the credentials of an object store."""
     return choose("under systemd: in /etc/keelfs/meta-NAME.env", "in the Secret that the chart's store.secret names", in_pods)
+
+
+def with_expansion(message: str) -> str:
+    """Add the remedy of a workload's pod to a message about a quota. No command can raise a limit there."""
+    if not in_pod() or in_server_pod():
+        return message
+    return f"{message}\nA claim's quota is its size. To expand the claim, raise its storage request: `kubectl edit pvc NAME`."

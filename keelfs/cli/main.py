@@ -23,7 +23,7 @@ import typer
 from typer.core import TyperCommand
 
 from keelfs import __version__
-from keelfs.base import no_proxy
+from keelfs.base import no_proxy, pods
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -190,7 +190,7 @@ def main() -> None:
             if sys.stdout is not None:  # None if the caller has closed it
                 sys.stdout.flush()  # flush now, so that the handlers below report a write error
     except ClientError as error:
-        fail(str(error))
+        fail(pods.with_expansion(str(error)) if error.errno == errno.EDQUOT else str(error))
         sys.exit(error.exit_code)
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
@@ -204,7 +204,8 @@ def main() -> None:
         sys.exit(ExitCode.DENIED)
     except Exception as error:
         if isinstance(error, OSError) and error.errno in _NO_SPACE_ERRNOS:
-            fail(f"cannot write the output: {error}; free some space, and repeat the command")
+            message = f"cannot write the output: {error}; free some space, and repeat the command"
+            fail(pods.with_expansion(message) if error.errno == errno.EDQUOT else message)
             _drop_output()
         else:
             fail_by_bug(error)

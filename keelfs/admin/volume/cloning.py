@@ -40,8 +40,8 @@ _PATH_ADVICE: Final = "name a path on one or a keel:// URL"
 _ONE_GRANT: Final = "one grant that allows writing must cover both paths; copy it with cp"
 _ADVICE: Final = {
     errno.EEXIST: "give the clone a new name",
-    errno.EDQUOT: "the clone is charged as much as its source; see `keelfs quota list`, and free space or get more quota",
-    errno.ENOSPC: "the clone is charged as much as its source; free some space, or raise the volume's capacity",
+    errno.EDQUOT: "the clone is charged as much as its source; free space, or get more quota",
+    errno.ENOSPC: "the clone is charged as much as its source; free some space, or ask an administrator for more capacity",
 }
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
+from keelfs.base import pods
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -213,7 +214,12 @@ def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_j
     from keelfs.rpc.admin_client import cluster_client  # slow to import
 
     with cluster_client(target, admin_at) as client:
-        quota = client.set_quota(request)
+        try:
+            quota = client.set_quota(request)
+        except ClientError as error:
+            if error.exit_code != ExitCode.DENIED:
+                raise
+            raise ClientError(pods.with_expansion(str(error)), exit_code=error.exit_code, errno=error.errno) from error
         if quota.kind and not request.unset and (count := user_snapshots(client.volume(quota.volume).settings_json)):
             say(
                 f"note: this quota does not count snapshots, and each user may create {count}; "

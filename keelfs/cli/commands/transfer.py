@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from keelfs.base import pods
 from keelfs.base.console import emit_fields, emit_json, fail, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -141,7 +143,8 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     if report.files[Outcome.IN_PLACE]:
         say("warning: backups and mirrors do not protect data that is imported in place; keep those objects, or use --copy")
     if report.stopped:
-        fail(f"stopped early: {report.stopped}. Repeat the command to resume")
+        message = f"stopped early: {report.stopped}. Repeat the command to resume"
+        fail(pods.with_expansion(message) if report.stopped.startswith(os.strerror(errno.EDQUOT)) else message)
     if report.stopped or report.files[Outcome.FAILED]:
         raise typer.Exit(ExitCode.PARTIAL)
 

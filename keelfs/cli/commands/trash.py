@@ -13,6 +13,7 @@ import typer
 
 from keelfs.admin.mounting.tree_removal import remove_tree
 from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
+from keelfs.base import pods
 from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
@@ -267,6 +268,8 @@ def _report_restored(outcomes: list[MoveOutcome], as_json: bool) -> None:
             say(f"{os.fsdecode(failure.path)}: {reason}")
         if len(failed) > _FAILURES_SHOWN:
             say(f"... and {len(failed) - _FAILURES_SHOWN} more")
+        if any(failure.errno == errno.EDQUOT for failure in failed):
+            say(pods.with_expansion("what was not restored is still in the trash"))
     losses = Losses()
     for outcome in outcomes:
         if not outcome.errno:
