@@ -40,7 +40,8 @@ class Reservation(Protocol):
 class MetaSliceService:
     """Sends the data path's requests about slices. The methods raise FsError.
 
-    `reservation` is the quota that commits draw on if the volume has limits. `now_ns` returns the timestamp for writes.
+    `reservation` is the quota that commits draw on if the volume has limits. Without one, as for an import, nobody has decided
+    the quota before, so a commit is refused if it does not fit. `now_ns` returns the timestamp for writes.
     `unanswered_appends` has, by inode, the commit of appended data that is waiting for its answer.
     """
 
@@ -163,6 +164,7 @@ class MetaSliceService:
 
     def _send(self, request: pb.Request) -> Awaitable[pb.Response]:
         """Send one part of a commit. The request is queued before this returns, so that the parts keep their order."""
+        request.accepted = self._reservation is not None
         if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
         ino, length = request.commit_slices.ino, committed_bytes(request)
@@ -265,7 +267,7 @@ def committed_bytes(commit: pb.Request) -> int:
 def _commit_request(
     ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
 ) -> pb.Request:
-    request = pb.Request(accepted=True)
+    request = pb.Request()
     change = request.commit_slices  # filled in place: each nested constructor would copy the data again
     change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
     if dated:

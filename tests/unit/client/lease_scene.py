@@ -19,6 +19,7 @@ from keelfs.client.assembly import enable_set_aside
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.packer import Packer
@@ -57,12 +58,13 @@ class Mount:
         settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes, buffer_bytes=buffer_bytes)
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
-        data = StoreDataPath(store, MetaSliceService(meta), settings)
+        reservation = QuotaReservation(meta)
+        data = StoreDataPath(store, MetaSliceService(meta, reservation), settings)
         meta.router.pack_with(
             Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
         )
         self.meta, self.data = meta, data
-        self.fs = FileSystem(meta, data)
+        self.fs = FileSystem(meta, data, reservation=reservation)
         self.aside_files = enable_set_aside(meta, data, self.fs, SetAsideList("/mnt"))
 
     async def find(self, path: str) -> Attr | None:

@@ -340,8 +340,10 @@ async def test_snapshot_usage_over_quota_ends_a_lease_without_refusing_its_journ
     await both.one.write("q/held/f", b"answered")
     await both.one.sync()
     assert await both.two.read("q/held/f") == b"answered"
+    await both.one.write("q/held/g", b"reserved earlier")
+    assert await both.two.read("q/held/g") == b"reserved earlier"
     with pytest.raises(FsError, match="EDQUOT"):
-        await both.one.write("q/held/g", b"refused")
+        await both.one.write("q/held/h", b"refused")
 
 
 async def test_a_large_change_cannot_use_quota_reserved_by_a_leaseholder(both: Scene) -> None:
