@@ -2371,6 +2371,8 @@ class Evidence(_message.Message):
     DISPUTED_VOLUMES_FIELD_NUMBER: _builtins.int
     IN_POD_FIELD_NUMBER: _builtins.int
     LOST_CHANGES_FIELD_NUMBER: _builtins.int
+    FULL_QUOTAS_FIELD_NUMBER: _builtins.int
+    MORE_FULL_QUOTAS_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2389,6 +2391,8 @@ class Evidence(_message.Message):
     """After a promotion, a message if the former source knows another owner. Only the leader sets this."""
     in_pod: _builtins.bool
     """Whether it runs in a pod of the Helm chart."""
+    more_full_quotas: _builtins.int
+    """The number of further ones."""
     @_builtins.property
     def stores(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreEvidence]:
         """The object stores that have errors. Only the leader sets this."""
@@ -2417,6 +2421,10 @@ class Evidence(_message.Message):
     def lost_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostChanges]:
         """The latest sessions that have ended before they had written back. Only the leader sets this."""
 
+    @_builtins.property
+    def full_quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullQuota]:
+        """The first quotas and capacities that are full. Only the leader sets this."""
+
     def __init__(
         self,
         *,
@@ -2436,14 +2444,80 @@ class Evidence(_message.Message):
         disputed_volumes: _abc.Iterable[_builtins.str] | None = ...,
         in_pod: _builtins.bool = ...,
         lost_changes: _abc.Iterable[Global___LostChanges] | None = ...,
+        full_quotas: _abc.Iterable[Global___FullQuota] | None = ...,
+        more_full_quotas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "lost_changes", b"lost_changes", "mirror", b"mirror", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "full_quotas", b"full_quotas", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "lost_changes", b"lost_changes", "mirror", b"mirror", "more_full_quotas", b"more_full_quotas", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Evidence: _TypeAlias = Evidence  # noqa: Y015
+
+@_typing.final
+class FullQuota(_message.Message):
+    """A limit that refuses new data, or new inodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    OF_INODES_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    IS_SOFT_FIELD_NUMBER: _builtins.int
+    INHERITED_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    kind: Global___QuotaKind.ValueType
+    """The kind of the account. Not set for the volume's capacity."""
+    number: _builtins.int
+    """The account's number, as in QuotaAccount."""
+    path: _builtins.bytes
+    """The path of the directory. Empty if it is unknown, or if the caller may not see names."""
+    persistent_volume: _builtins.str
+    """The PersistentVolume whose size this quota is, if any."""
+    claim: _builtins.str
+    """Its claim as NAMESPACE/NAME, if that is known."""
+    of_inodes: _builtins.bool
+    """Whether `used` and `limit` count inodes, and not bytes."""
+    used: _builtins.int
+    """The usage that counts against the limit."""
+    limit: _builtins.int
+    """The limit."""
+    is_soft: _builtins.bool
+    """Whether it is a soft limit, whose grace period is over."""
+    inherited: _builtins.bool
+    """Whether it is one of the volume's defaults."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        kind: Global___QuotaKind.ValueType | None = ...,
+        number: _builtins.int = ...,
+        path: _builtins.bytes = ...,
+        persistent_volume: _builtins.str = ...,
+        claim: _builtins.str = ...,
+        of_inodes: _builtins.bool = ...,
+        used: _builtins.int = ...,
+        limit: _builtins.int = ...,
+        is_soft: _builtins.bool = ...,
+        inherited: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_kind", b"_kind", "kind", b"kind"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kind", b"_kind", "claim", b"claim", "inherited", b"inherited", "is_soft", b"is_soft", "kind", b"kind", "limit", b"limit", "number", b"number", "of_inodes", b"of_inodes", "path", b"path", "persistent_volume", b"persistent_volume", "used", b"used", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
+    _WhichOneofArgType__kind: _TypeAlias = _typing.Literal["_kind", b"_kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kind) -> _WhichOneofReturnType__kind | None: ...
+
+Global___FullQuota: _TypeAlias = FullQuota  # noqa: Y015
 
 @_typing.final
 class LostChanges(_message.Message):

@@ -17,8 +17,10 @@ from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.activity import claims
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
+from keelfs.metaserver.background.limit_survey import FullQuotas
 from keelfs.metaserver.data import store_watch
 from keelfs.metaserver.data.mark_watch import MarkWatch
 from keelfs.metaserver.leader.elected_state import ElectedState
@@ -64,11 +66,27 @@ async def collect(
             evidence.rival = predecessor.trouble
     if leader_state is not None:
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
+        with contextlib.suppress(CorruptState):
+            await _add_full_quotas(evidence, resources.store, await leader_state.limit_survey.full(), shows_names=shows_names)
     if isinstance(leader_state, LeaderState):
         _add_disputes(evidence, leader_state.marks)
         with contextlib.suppress(CorruptState):
             await _add_lost_changes(evidence, resources.store, volumes, shows_names=shows_names)
     return evidence
+
+
+async def _add_full_quotas(evidence: admin_pb2.Evidence, txn: ReadTxn, found: FullQuotas, *, shows_names: bool) -> None:
+    evidence.full_quotas.extend(found.named)
+    evidence.more_full_quotas = found.more
+    directories = [
+        full for full in evidence.full_quotas if full.HasField("kind") and full.kind == admin_pb2.QUOTA_KIND_DIRECTORY
+    ]
+    for full in directories:
+        full.persistent_volume, full.claim = claims.mark_of(txn, full.number)
+    if shows_names:
+        paths = await DirectoryPaths(txn, entries_max=losses.PATH_ENTRIES_MAX).of(full.number for full in directories)
+        for full in directories:
+            full.path = paths[full.number]
 
 
 async def _add_lost_changes(

@@ -2,6 +2,7 @@
 
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. A status request reads their current values again;
+ - the quotas that are full. While there are few accounts, a status request looks for them itself, and so is never outdated;
  - the fullest quota of each kind, for metrics and hints, and the directories that are nearly full, for the dashboard;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve quota (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
@@ -10,8 +11,10 @@ It runs in small steps with long pauses, so that it does not delay requests. It 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -26,6 +29,7 @@ from keelfs.core.model import Volume
 from keelfs.core.space import quotas
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background import full_quotas
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica import quota_accounts
@@ -35,6 +39,9 @@ from keelfs.protos import admin_pb2, text_names
 INTERVAL_S: Final = 20.0
 PAUSE_FACTOR: Final = 50  # the pause, as a multiple of the last survey's duration
 REPORTED_MAX: Final = 1000
+FULL_NAMED_MAX: Final = 100
+#: Up to this many accounts take a status request about 10 ms.
+LIVE_ACCOUNTS_MAX: Final = 1000
 _LEVELS_MAX: Final = 16  # how many levels `_is_false_alarm` walks up; a deeper quota in a removed tree is still reported
 
 _log = get_logger(__name__)
@@ -54,6 +61,23 @@ class NearlyFull(NamedTuple):
     ratio: float
     volume: int
     ino: int
+
+
+@dataclass(slots=True)
+class FullQuotas:
+    """The first FULL_NAMED_MAX full quotas, and the number of further ones. `accounts` is how many were looked at."""
+
+    named: list[admin_pb2.FullQuota] = field(default_factory=list)
+    more: int = 0
+    accounts: int = 0
+
+    def add(self, found: Iterable[admin_pb2.FullQuota | None]) -> None:
+        for full in found:
+            self.accounts += 1
+            if full is not None and len(self.named) < FULL_NAMED_MAX:
+                self.named.append(full)
+            elif full is not None:
+                self.more += 1
 
 
 def _ratio(*gauges: tuple[int, int]) -> float | None:
@@ -120,6 +144,7 @@ class LimitSurvey:
         self._reservations = reservations
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
         self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
+        self._full: FullQuotas | None = None  # of the last survey
         self.nearly_full: Sequence[NearlyFull] = ()  # at most REPORTED_MAX, the fullest first
 
     async def run(self) -> None:
@@ -142,6 +167,29 @@ class LimitSurvey:
             except CorruptState as damage:
                 _log.error("the limits of a damaged volume cannot be surveyed", volume=volume.name, damage=str(damage))
         self._exceeded, self._fullest, self.nearly_full = exceeded, fullest, sorted(nearly_full, reverse=True)
+        self._full = await self._find_full()
+
+    async def full(self) -> FullQuotas:
+        """Return the quotas that are full now, or at the last survey if there are many accounts."""
+        if self._full is not None and self._full.accounts <= LIVE_ACCOUNTS_MAX:
+            self._full = await self._find_full()
+        return self._full or FullQuotas()
+
+    async def _find_full(self) -> FullQuotas:
+        txn, full, now_ns = self._txn, FullQuotas(), self._time.steady_ns()
+        volumes = [volume for volume in reads.volumes(txn) if volume.is_live and volume.id not in self._reservations.unlimited]
+        # Capacities come first, so that the tenants of one volume cannot push another volume out of the list.
+        async for volume in paced(volumes):
+            with contextlib.suppress(CorruptState):  # the survey reports damage
+                full.add([full_quotas.of_volume(txn, volume)])
+        for volume in volumes:
+            with contextlib.suppress(CorruptState):
+                async for page in quota_accounts.limited(txn, volume, everybody=True):
+                    if page[0].kind != QUOTA_DIRECTORY and volume.id in self._reservations.owners_unlimited:
+                        break
+                    live_accounts = (account for account in page if not _is_false_alarm(txn, volume, account))
+                    full.add(full_quotas.of_account(txn, volume, account, now_ns) for account in live_accounts)
+        return full
 
     async def _survey_volume(
         self, volume: Volume, exceeded: dict[tuple[int, int, int], bytes], nearly_full: list[NearlyFull]

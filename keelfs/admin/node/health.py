@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from keelfs.admin.node import all_groups, certificate_use, clocks, mirror_health, protection
+from keelfs.admin.node import all_groups, certificate_use, clocks, full_quotas, mirror_health, protection
 from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.problems import NODE_NOTES, Level, Problem, ProblemKind
 from keelfs.base import pods
@@ -136,6 +136,7 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
         yield Problem(ProblemKind.POLICY_FAILING, "", text, "see the details with `keelfs policy list`", Level.OK)
     for text in leader.schedules_overdue:
         yield Problem(ProblemKind.SCHEDULE_OVERDUE, "", text, "the leader keeps trying", Level.OK)
+    yield from full_quotas.warnings(leader.evidence)
     if view.backups is not None:
         # The finding about an unfinished switchover covers its backups.
         if not (view.backups.status.intended_store and leader.evidence.mirror.unfinished):

@@ -56,6 +56,7 @@ class ProblemKind(enum.StrEnum):
     DELETIONS_HELD = "deletions-held"
     POLICY_FAILING = "policy-failing"
     SCHEDULE_OVERDUE = "schedule-overdue"
+    QUOTA_FULL = "quota-full"
     MIRROR_BEHIND = "mirror-behind"
     MIRROR_LACKS_GROUP = "mirror-lacks-group"
     MIRROR_HALTED = "mirror-halted"
