@@ -267,7 +267,7 @@ class Policy:
 def replaced_message(grant: Grant) -> str:
     return (
         f"the grant of {grant.name} for {_place(grant.volume, grant.path)} is for an earlier directory of that name; put that "
-        "one back, or have an administrator grant the new one with `keelfs grant add`"
+        "one back, or have an administrator grant the new one with `keelfs grant add`, and mount it again"
     )
 
 

@@ -89,7 +89,7 @@ class CatalogCopy(Catalog):
         return {ops.RaiseFormat: self._on_format_raised}
 
     def _on_format_raised(self, _item: ops.Item, _: ops.Result) -> None:
-        self._wants_whole = True  # grants were copied without their bindings until now
+        self._wants_whole |= catalog.exists(self._txn)  # its grants were copied without their bindings
 
     async def _follow(self) -> None:
         poll = admin_pb2.ReadCatalogRequest(group=self._resources.config.group)
