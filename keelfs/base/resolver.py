@@ -120,8 +120,10 @@ class Resolver:
         """Adopt the answers that an earlier process has saved, for the names that have none."""
         with self._lock:
             for host, ips in answers.items():
-                if _key(host) not in self._names and (usable := _usable(ips)):
-                    self._names.put(_key(host), _Name(usable, is_restored=True))
+                name = self._names.get(_key(host)) or _Name()
+                if not name.ips and not _is_denial(name.error) and (usable := _usable(ips)):
+                    name.ips, name.is_restored = usable, True
+                    self._names.put(_key(host), name)
 
     def _literal(self, host: str) -> str:
         return "" if ip_of(host) is None else canonical_host(host)
@@ -152,7 +154,7 @@ class Resolver:
         finally:
             with self._lock:
                 # A saved answer may come from another network, with a copy of a disk. So it ends if the name does not exist.
-                if ips or (name.is_restored and error[:1] == (socket.EAI_NONAME,)):
+                if ips or (name.is_restored and _is_denial(error)):
                     name.ips, name.is_restored = ips, False
                 lookup, name.lookup, name.error, name.was_asked = name.lookup, None, error, True
                 assert lookup is not None
@@ -184,6 +186,10 @@ class Resolver:
 def _key(host: str) -> str:
     # Connections to localhost need no TLS, so no spelling of it may get past /etc/hosts to a name server.
     return LOCALHOST if canonical_host(host) == LOCALHOST else host.lower()
+
+
+def _is_denial(error: tuple[object, ...]) -> bool:
+    return error[:1] == (socket.EAI_NONAME,)
 
 
 def _patience_s(lookup: _Lookup) -> float:

@@ -77,6 +77,14 @@ async def test_a_server_listens_on_a_saved_address_only_if_no_name_server_answer
         assert await listening == expected
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_saved_answer_also_replaces_a_lookup_that_has_failed(name_service: NameService, is_down: bool) -> None:
+    name_service.is_down = is_down
+    resolver.learn([NAME])
+    resolver.restore({NAME: ["10.0.0.1"]})
+    assert resolver.known(NAME) == (("10.0.0.1",) if is_down else ())
+
+
 async def test_a_server_listens_on_those_addresses_of_its_name_that_it_has(name_service: NameService) -> None:
     name_service.records[NAME] = ["2001:db8::1", "192.0.2.1", "127.0.0.2"]  # only bound, never contacted
     assert await dialing.listening_ips(NAME) == ["127.0.0.2"]
