@@ -28,7 +28,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import CHANGE_INODES, GROUP, WINDOW_BYTES, WINDOW_CHANGES
 from keelfs.core.model import Limits
 from keelfs.core.space import budgets, quotas
-from keelfs.core.space.accounts import BYTES_MAX, DEFAULT_ID
+from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.txn import ReadTxn
 
 #: The keys of the accounts whose limits apply in a directory, innermost first.
@@ -157,11 +157,6 @@ class HeadroomKeeper:
         if not kind:  # the `any_owner` pseudo-account
             return size < BYTES_MAX
         usage = quotas.of_owner(self._txn, volume, kind, keys.short_at(account, 6))
-        # An account without its own limits gets the current default limits as soon as its usage drops to zero. A journal can
-        # cause that, so the windows must also fit the default limits.
-        gets_defaults = usage.limits is None or usage.inherited
-        if gets_defaults and not _allow(quotas.of_owner(self._txn, volume, kind, DEFAULT_ID).limits, size, inodes):
-            return False
         # Count the owner's trash too. A file that is open or large when the trash deletes it is charged to its owners again,
         # without a quota check.
         trashed = budgets.of_account(self._txn, account).kept
