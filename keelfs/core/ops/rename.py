@@ -27,6 +27,7 @@ from keelfs.core.inode.protection import Loss, Losses
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, RELINK_COOKIES, RENAME_RESTORE, Dentry, Inode
 from keelfs.core.naming import MAKE, RENAME, refuse_dots, require_name
+from keelfs.core.space.links import Shift
 from keelfs.core.tree import barriers, directory, trash
 from keelfs.core.tree.inode_creation import Template
 from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
@@ -154,20 +155,17 @@ def _require_links(move: _Move, exchange: bool) -> None:
 def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> None:
     """Check the quota of every directory for the sum of what is added and removed."""
     source, target, inode, victim = move.source.inode, move.target.inode, move.inode, move.victim
-    charges = _move_charges(txn, ctx, inode, source, target)
-    if victim is not None and exchange:
-        charges += _move_charges(txn, ctx, victim, target, source)
-    elif victim is not None:
-        charges.append((target.ino, Cost().plus(directory.cost_to_lose(txn, ctx, victim, target.ino), -1)))
-    ctx.accounting.require_directories(charges)
+    shifts = [Shift(source.ino, inode, -1), Shift(target.ino, inode, 1)]
+    if victim is not None:
+        shifts += [Shift(target.ino, victim, -1), Shift(source.ino, victim, 1)][: 1 + exchange]
+    ctx.accounting.require_shifts([(shift.directory, _charge(txn, ctx, shift)) for shift in shifts], shifts)
     if inode.flags & TRASHED:
         ctx.accounting.require_release(inode)
 
 
-def _move_charges(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:
-    """Return (directory, cost) for both sides of a moved name: a credit for the source and a charge for the target."""
-    credit = Cost().plus(directory.cost_to_lose(txn, ctx, inode, source.ino), -1)
-    return [(source.ino, credit), (target.ino, directory.cost_to_gain(txn, ctx, inode, target.ino))]
+def _charge(txn: ReadTxn, ctx: Context, shift: Shift) -> Cost:
+    cost = directory.cost_to_gain if shift.sign > 0 else directory.cost_to_lose
+    return Cost().plus(cost(txn, ctx, shift.inode, shift.directory), shift.sign)
 
 
 def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> None:
