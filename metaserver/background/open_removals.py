@@ -1,7 +1,8 @@
 """Tells the state which removed files are open, so that they count against their quotas (core/space/unnamed.py).
 
-A file is looked at when it loses its last name, and again whenever a session may have closed it. A volume without limits is
-left alone until it gets one. A new leader keeps the records until the earlier sessions have reported their open files.
+A file is looked at when it loses its last name, when a directory above that moves, and when a session may have closed it. A
+volume without limits is left alone until it gets one. A new leader keeps the records until the earlier sessions have reported
+their open files.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from keelfs.core.model import Ino
 from keelfs.core.operations import types_that
 from keelfs.core.ops import count_removed
 from keelfs.core.paging import Paged
-from keelfs.core.space import accounts, unnamed
+from keelfs.core.space import accounts, quotas, unnamed
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.replica.observers import Handlers
@@ -51,6 +52,7 @@ class OpenRemovals:
         self._watched: set[int] = set()  # removed files that may be open, or are counted
         self._due: dict[int, None] = {}
         self._closed: set[int] = set()  # closed files that may still be counted
+        self._moved: set[bytes] = set()  # the accounts of directories that have moved
         self._needs_survey = False
         self._wake = asyncio.Event()
 
@@ -63,6 +65,9 @@ class OpenRemovals:
         for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
             if inode is not None and inode.volume not in self._unlimited and unnamed.is_removed(inode):
                 self._look_at(inode.ino)
+            elif inode is not None and inode.is_dir and self._watched and result.parent2 is not None:
+                self._moved.add(keys.tree(inode.ino))
+                self._wake.set()
 
     def survey(self) -> None:
         """Look at all files that are open or counted."""
@@ -109,6 +114,8 @@ class OpenRemovals:
             self._wake.clear()
             if self._needs_survey:
                 await self._survey()
+            if self._moved:
+                await self._follow_moves()
             while batch := [*islice(self._due, BATCH)]:
                 for ino in batch:
                     del self._due[ino]
@@ -123,6 +130,14 @@ class OpenRemovals:
         async for ino in paced(chain(counted, [*self._open_files.inodes()])):
             with contextlib.suppress(CorruptState):  # fsck reports damage
                 if (inode := footprint.find(self._txn, ino)) is not None and unnamed.is_removed(inode):
+                    self._look_at(ino)
+
+    async def _follow_moves(self) -> None:
+        moved, self._moved = self._moved, set()
+        with contextlib.suppress(CorruptState):
+            moved = {key for key in moved if (account := quotas.by_key(self._txn, key)) is not None and account.unnamed.inodes}
+            async for ino in paced([*self._watched] if moved else []):
+                if (record := unnamed.find(self._txn, ino)) is not None and not moved.isdisjoint(record.accounts):
                     self._look_at(ino)
 
     def _operation(self, ino: int) -> ops.CountRemoved | None:

@@ -12,6 +12,7 @@ from keelfs.core import machine, reads
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.reads import PendingDeletion
+from keelfs.core.space import quotas
 from keelfs.metaserver.access.caller import RemoteCaller, name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -175,7 +176,13 @@ class LeaderAuthority(Authority):
             seq <= session.acked_seq or machine.find_result(self.tables.txn_with_snapshots, session.id, seq) is not None
         ):
             needed_bytes = 0  # that commit is already applied and charged
-        return self.tables.reservations.reserve(session.id, inode, needed_bytes, request.wanted, renews=request.renews)
+        try:
+            return self.tables.reservations.reserve(session.id, inode, needed_bytes, request.wanted, renews=request.renews)
+        except FsError as refusal:
+            # A program that has closed a removed file expects its space at once.
+            if self.background.open_removals.is_freeing(quotas.byte_limits(self.tables.txn_with_snapshots, inode, 0).keys()):
+                raise FsError(errno.EAGAIN, "a removed file has been closed, and its quota is about to be freed") from refusal
+            raise
 
     def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
         return self.tables.overdrafts.left_for_mappings(session, inode)

@@ -45,8 +45,8 @@ class AccountOptions:
 
     user: Annotated[str, typer.Option("--user", help="User, by number or name.")] = ""
     group: Annotated[str, typer.Option("--group", help="Group, by number or name.")] = ""
-    default_user: Annotated[bool, typer.Option("--default-user", help="Users who own no file yet.")] = False
-    default_group: Annotated[bool, typer.Option("--default-group", help="Groups that own no file yet.")] = False
+    default_user: Annotated[bool, typer.Option("--default-user", help="All users without limits of their own.")] = False
+    default_group: Annotated[bool, typer.Option("--default-group", help="All groups without limits of their own.")] = False
 
 
 _TRASH_FIELDS = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
@@ -102,7 +102,7 @@ def name_of(quota: admin_pb2.Quota) -> str:
     if not quota.kind:
         return os.fsdecode(text_names.read(quota, "path")) or f"inode {quota.number}"
     kind, names = KINDS[quota.kind], USERS if quota.kind == admin_pb2.QUOTA_KIND_USER else GROUPS
-    return f"new {kind}s" if quota.number == DEFAULT_ACCOUNT else f"{kind} {names.name(quota.number)}"
+    return f"all {kind}s" if quota.number == DEFAULT_ACCOUNT else f"{kind} {names.name(quota.number)}"
 
 
 def grace_text(quota: admin_pb2.Quota) -> str:
@@ -146,7 +146,7 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
     )
     if with_kept_data := [quota for quota in quotas if quota.kept_bytes or quota.kept_inodes]:
         emit_table(
-            "kept by snapshots and removed open files",
+            "kept by snapshots and by files that are being deleted",
             ("whose", "size", "counted as used", "inodes", "inodes counted"),
             (
                 (

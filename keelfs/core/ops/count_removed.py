@@ -1,4 +1,4 @@
-"""count_removed: record whether a removed file is open (space/unnamed.py).
+"""count_removed: record whether a removed file is open (space/unnamed.py). For a counted file, follow moves of its directories.
 
 Does nothing if the file has a name again or is gone, because the leader's knowledge may be out of date.
 """
@@ -11,22 +11,18 @@ from keelfs.core.entry import CountRemoved, Result
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import Inode
 from keelfs.core.space import budgets, unnamed
-from keelfs.core.tree import directory, orphan_mark, trash
+from keelfs.core.tree import orphan_mark, trash
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CountRemoved) -> Result:
-    inode = due(txn, op)
-    if inode is None:
-        return Result()
-    files = ctx.accounting.removals.unnamed
-    if not op.is_open:
+    if (inode := due(txn, op)) is not None:
+        files, directories = ctx.accounting.removals.unnamed, _directories(txn, inode)
         files.drop(inode.ino)
-        return Result()
-    # An orphan leaves the budgets, where it would count a second time.
-    removal = budgets.find(txn, inode.ino) if inode.flags & TRASHED else budgets.drop(txn, inode.ino)
-    above = map(keys.tree, _former_ancestors(txn, ctx, inode, removal))
-    files.add(inode, (*dict.fromkeys((*above, *(() if removal is None else removal.accounts))),))
+        if op.is_open:
+            files.add(inode, directories)
+        if not inode.flags & TRASHED:
+            budgets.drop(txn, inode.ino)  # an orphan would count there a second time
     return Result()
 
 
@@ -35,16 +31,32 @@ def due(txn: ReadTxn, op: CountRemoved) -> Inode | None:
     value = txn.get(keys.inode(op.ino))
     if value is None or not unnamed.is_removed(inode := codec.decode_inode(op.ino, value)):
         return None
-    is_counted = txn.get(keys.unnamed(op.ino)) is not None
-    return inode if is_counted != op.is_open and (op.is_open or inode.flags & TRASHED) else None
+    if (record := unnamed.find(txn, op.ino)) is None:
+        return inode if op.is_open else None
+    is_wrong = record.directories != _directories(txn, inode) if op.is_open else inode.flags & TRASHED
+    return inode if is_wrong else None
 
 
-def _former_ancestors(txn: ReadTxn, ctx: Context, inode: Inode, removal: budgets.Removal | None) -> list[int]:
-    """Return the directories that were above a file's last name, as far as they are known and have not been removed too."""
-    if not inode.flags & TRASHED:
-        former = orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above
+def _directories(txn: ReadTxn, inode: Inode) -> tuple[bytes, ...]:
+    """Return the keys of the directories above a file's last name, from the bottom up.
+
+    The way goes on from removed directories to their old places. Where it ends at one that is gone, earlier records fill in.
+    """
+    if (record := unnamed.find(txn, inode.ino)) is not None:
+        known = [*record.directories]
     else:
-        former = () if removal is None else trash.origin_of(trash.label_at(txn, inode, removal), None)[:1]
-    accounting = ctx.accounting
-    paths = (accounting.above(ino) for ino in former if accounting.accounts.has_tree(ino))
-    return next((path for path in paths if not directory.is_removed(txn, inode.volume, path)), [])
+        is_trashed, removal = inode.flags & TRASHED, budgets.find(txn, inode.ino)
+        above = (
+            [trash.former_parent(txn, inode)]
+            if is_trashed
+            else orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above
+        )
+        known = [*map(keys.tree, above), *(() if removal is None else removal.accounts)]
+    found: dict[bytes, None] = {}
+    for key in known:
+        if key[:1] == keys.TREE and key not in found:
+            way = [*trash.walk_up(txn, keys.number_at(key))]
+            found |= {keys.tree(directory.ino): None for directory in way if directory is not None and directory.nlink}
+            if way[-1] is not None:
+                break
+    return (*found,)

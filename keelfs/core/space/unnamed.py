@@ -3,7 +3,7 @@
 Only the leader knows which files are open, and tells the state with CountRemoved. The file then has a record (keys.UNNAMED),
 and is in the field `unnamed` of these accounts:
 
- - the directories that were above its last name. They stay the same, so no rename or removal of a directory frees a quota;
+ - the directories above its last name. The leader follows their moves, and their removal frees no quota;
  - while it is in the trash, its owner and group, to whom an orphan is charged anyway;
  - while it is in the trash, the trash's own account. There it is the part that an eviction would not give back to the volume.
 
@@ -33,6 +33,10 @@ class Unnamed(NamedTuple):
     bytes: int
     trash: int
     accounts: tuple[bytes, ...]
+
+    @property
+    def directories(self) -> tuple[bytes, ...]:
+        return tuple([key for key in self.accounts if key[:1] == keys.TREE])
 
     @property
     def payers(self) -> tuple[bytes, ...]:

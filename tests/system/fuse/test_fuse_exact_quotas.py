@@ -109,6 +109,22 @@ def test_a_file_that_is_removed_under_a_lease_counts_while_it_is_open(cluster: C
     wait_for(lambda: used(top) == 0, "the quota to be free")
 
 
+@pytest.mark.parametrize("how", ["removed", "O_TMPFILE"])
+def test_an_open_file_without_a_name_moves_with_its_directory(cluster: Cluster, top: Path, how: str) -> None:
+    for name, size in (("from", "2MiB"), ("to", "2MiB"), ("small", "4KiB")):
+        (top / name).mkdir()
+        cluster.keelfs("quota", "set", top / name, "--bytes", size)
+    (below := top / "from" / "d" / "below").mkdir(parents=True)
+    with open(os.open(below, os.O_TMPFILE | os.O_RDWR) if how == "O_TMPFILE" else below / "log", "wb", buffering=0) as file:
+        file.write(bytes(MIB))
+        os.fsync(file.fileno())
+        shutil.rmtree(below)
+        wait_for(lambda: used(top / "from") == MIB, "the open file to count")
+        assert errno_of(os.rename, top / "from" / "d", top / "small" / "d") == errno.EDQUOT
+        (top / "from" / "d").rename(top / "to" / "d")
+        wait_for(lambda: (used(top / "from"), used(top / "to")) == (0, MIB), "the file to follow")
+
+
 @pytest.mark.full
 def test_open_files_count_under_a_later_quota_and_a_new_leader_until_their_mount_is_gone(home: Path) -> None:
     with Cluster(home) as cluster:
