@@ -177,6 +177,7 @@ class Hello(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    GREETING_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """The version of this protocol."""
     cluster_id: _builtins.str
@@ -207,6 +208,8 @@ class Hello(_message.Message):
     """Its current address for administration, or empty if unknown."""
     machine: _builtins.int
     """Identifies its machine, or is 0 if unknown."""
+    greeting: _builtins.bytes
+    """What its server tells the other servers. Raft does not read it."""
     def __init__(
         self,
         *,
@@ -225,10 +228,11 @@ class Hello(_message.Message):
         client: _builtins.str = ...,
         admin: _builtins.str = ...,
         machine: _builtins.int = ...,
+        greeting: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "cluster_id", b"cluster_id", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "machine", b"machine", "membership_index", b"membership_index", "name", b"name", "peer", b"peer", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "cluster_id", b"cluster_id", "greeting", b"greeting", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "machine", b"machine", "membership_index", b"membership_index", "name", b"name", "peer", b"peer", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,6 +171,8 @@ class ClusterControl(Protocol):
     #: Called before this node gives up the leadership of its own accord. It returns None if the owner has nothing left to
     #: propose, and otherwise a future that completes when that is so.
     before_handover: Callable[[], asyncio.Future[None] | None]
+    #: Returns up to 1 KiB, which each other node gets when it connects.
+    greeting: Callable[[], bytes]
 
     @property
     def membership(self) -> Membership: ...
@@ -213,6 +215,9 @@ class ClusterControl(Protocol):
 
     def links(self) -> dict[str, LinkCounts]:
         """Return the TCP statistics of the open connections to other nodes, by node name."""
+
+    def greetings(self) -> dict[str, bytes]:
+        """Return what `greeting` has returned at each connected node, by node name."""
 
     def refusals(self) -> dict[str, str]:
         """Return a sentence for each member that is not connected because one of the two nodes refuses the other."""

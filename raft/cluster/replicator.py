@@ -103,6 +103,7 @@ class ClusterReplicator:
         self.on_leading: Callable[[bool], None] = lambda leading: None
         self.on_ready: Callable[[], None] = lambda: None
         self.before_handover: Callable[[], asyncio.Future[None] | None] = lambda: None
+        self.greeting: Callable[[], bytes] = bytes
         self._directory = os.fspath(directory)
         self._state = state
         self._options = options or ClusterOptions()
@@ -208,6 +209,7 @@ class ClusterReplicator:
             rng=self._rng,
             state_format=options.state_format,
             machine=options.machine,
+            greeting=self.greeting,
             addresses=options.addresses,
         )
         driver.on_tick = _MemberRecords(driver, calls, transport, self._book).update
@@ -375,6 +377,9 @@ class ClusterReplicator:
 
     def links(self) -> dict[str, LinkCounts]:
         return self._transport.links()
+
+    def greetings(self) -> dict[str, bytes]:
+        return self._transport.greetings()
 
     def refusals(self) -> dict[str, str]:
         return self._transport.refusals()

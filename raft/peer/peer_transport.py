@@ -108,6 +108,7 @@ class PeerTransport:
         limits: PeerLimits | None = None,
         state_format: int = 0,
         machine: int = 0,
+        greeting: Callable[[], bytes] = bytes,
         addresses: Addresses | None = None,
     ) -> None:
         """Create the transport. Raises CertificateError if this node cannot use the TLS files.
@@ -126,6 +127,7 @@ class PeerTransport:
         self._book = book
         self._state_format = state_format
         self._machine = machine
+        self._greeting = greeting
         self.machines: dict[str, int] = {}  # by node: what its last Hello has announced, even if it is gone
         self._addresses = addresses or Addresses("", "", "")
         self._introduced: dict[str, str] = {}  # peer addresses, by name
@@ -334,6 +336,9 @@ class PeerTransport:
 
     # -- peer_connection.ConnectionOwner -----------------------------------------------------------------------------------
 
+    def greetings(self) -> dict[str, bytes]:
+        return {name: connection.hello.greeting for name, connection in self._open.items() if connection.hello is not None}
+
     def hello(self) -> Hello:
         state, book, identity = self._consensus.hello_state(), self._book, self._identity
         return Hello(
@@ -351,6 +356,7 @@ class PeerTransport:
             client=self._addresses.client,
             admin=self._addresses.admin,
             machine=self._machine,
+            greeting=self._greeting(),
         )
 
     def socket_connected(self, connection: PeerConnection) -> None:

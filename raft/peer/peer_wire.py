@@ -36,6 +36,7 @@ DIGEST_MAX: Final = 64
 NONCE_SIZE: Final = 16
 REASON_MAX: Final = 32
 DETAIL_MAX: Final = 1024
+GREETING_MAX: Final = 1024
 PREFIX: Final = struct.Struct(">I")
 
 _APPEND: Final = b"\x01"
@@ -70,6 +71,7 @@ class Hello:
     client: str = ""
     admin: str = ""
     machine: int = 0  # identifies the sender's machine; 0 if unknown
+    greeting: bytes = b""  # see ClusterControl.greeting
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +186,7 @@ _ROWS: Final = (
             "state_format": _Number(0, (1 << 32) - 1),
             **dict.fromkeys(("peer", "client", "admin"), _Text(ADDRESS_MAX, re.compile(r"[!-~]*"))),
             "machine": _Number(0, (1 << 64) - 1),
+            "greeting": _Bytes(maximum=GREETING_MAX),
         },
     ),
     _Row(Welcome, "welcome", None, {"serial": _POSITIVE}),
