@@ -1,64 +1,137 @@
-"""Keeps a server from starting on a copy of a data directory, until the operator confirms that it is the only one.
+"""Recognizes copies of a data directory. A server does not start on one until the operator has confirmed it.
 
 A copy has the IDs of the original. So it would take over the backups, and delete objects that the original still needs.
 
-The file `copy-guard` contains its own birth time and inode number. A copy of the file has the same contents, but a later birth
-time. Renaming the directory, changing its owner, or attaching its disk to another machine keeps both values. A snapshot of the
-disk or of the file system keeps them too, so that kind of copy is not detected. The operator confirms a copy by deleting the
-file.
+A *stamped* file, such as `copy-guard`, begins with its own birth time and inode number. A copy of the file has the same
+contents, but a later birth time. Renaming the directory or changing its owner keeps both values. The operator confirms a copy
+by deleting `copy-guard`.
 
-Only the first Raft group's directory has the file, because that group's server starts the servers of the other groups.
+A snapshot of the disk or of the file system keeps both values too. Only its *surroundings* can show that it is elsewhere. The
+server then starts, but holds its deletions (replica/start_holds.py).
+
+Only the first Raft group's directory has `copy-guard`, because that group's server starts the servers of the other groups.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import hashlib
 import os
+import re
 import shlex
+import socket
 import struct
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from keelfs.base import libc
+from keelfs.base import libc, pods
 from keelfs.base.directory_syncs import sync_directory
 
 FILE_NAME: Final = "copy-guard"
 
 _SERVER_DANGER: Final = "A server on it would take over the backups, and delete data that the original needs"
 _SIZE_MAX: Final = 64
+_MACHINE_FILES: Final = {"system": "/etc/machine-id", "board": "/sys/class/dmi/id/product_uuid"}
+#: The host name that Docker and Podman choose for each new container.
+_CONTAINER_NAME: Final = re.compile(r"[0-9a-f]{12}")
+_NAMESPACE_FILE: Final = "/var/run/secrets/kubernetes.io/serviceaccount/namespace"
+#: A new file gets its times in several steps.
+_CREATION_NS: Final = 10**9
 _AT_EMPTY_PATH: Final = 0x1000
 _STATX_BTIME: Final = 0x800
 _STATX: Final = struct.Struct("=I76xqI164x")  # of struct statx: stx_mask, and the two parts of stx_btime
 
 
-def is_copy(directory: Path) -> bool:
-    """Return whether the directory is an unconfirmed copy. A malformed guard file counts as a copy. Raises OSError."""
+class Stamped(NamedTuple):
+    contents: bytes
+    is_copy: bool
+
+
+def read_stamped(path: Path, size_max: int) -> Stamped | None:
+    """Read a stamped file, or return None if it is missing. A malformed stamp counts as a copy. Raises OSError."""
     try:
-        with open(directory / FILE_NAME, "rb") as file:
-            text = file.read(_SIZE_MAX)
+        with open(path, "rb") as file:
+            stamp, contents = file.readline(_SIZE_MAX), file.read(size_max)
             born_ns, inode = _birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino
     except FileNotFoundError:
-        return False
+        return None
     try:
-        recorded_ns, recorded_inode = map(int, text.split())
+        recorded_ns, recorded_inode = map(int, stamp.split())
     except ValueError:
-        return True
+        return Stamped(contents, is_copy=True)
     # The inode number is only a fallback: some file systems renumber inodes, and a copy on a new disk can get the same number.
-    return born_ns != recorded_ns if born_ns and recorded_ns else inode != recorded_inode
+    return Stamped(contents, born_ns != recorded_ns if born_ns and recorded_ns else inode != recorded_inode)
+
+
+def write_stamped(path: Path, contents: bytes) -> None:
+    """Create or replace a stamped file durably. Raises OSError."""
+    draft = path.with_name(f"{path.name}.new")
+    draft.unlink(missing_ok=True)
+    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(b"%d %d\n%s" % (_birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino, contents))
+        file.flush()
+        os.fsync(file.fileno())
+    draft.rename(path)
+    sync_directory(path.parent, strict=True)
+
+
+def is_copy(directory: Path) -> bool:
+    """Return whether the directory is an unconfirmed copy. Raises OSError."""
+    guard = read_stamped(directory / FILE_NAME, 0)
+    return guard is not None and guard.is_copy
 
 
 def protect(directory: Path) -> None:
     """Create the guard file durably, unless it exists. Raises OSError."""
-    if (directory / FILE_NAME).exists():
-        return
-    draft = directory / f"{FILE_NAME}.new"
-    draft.unlink(missing_ok=True)
-    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(b"%d %d\n" % (_birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino))
-        file.flush()
-        os.fsync(file.fileno())
-    draft.rename(directory / FILE_NAME)
-    sync_directory(directory, strict=True)
+    if not (directory / FILE_NAME).exists():
+        write_stamped(directory / FILE_NAME, b"")
+
+
+def is_older_than_its_inode(path: Path) -> bool:
+    """Whether a file was last modified before it was created, as in a copy that has kept the times. Raises OSError."""
+    try:
+        with open(path, "rb") as file:
+            return os.fstat(file.fileno()).st_mtime_ns + _CREATION_NS < _birth_ns(file.fileno())
+    except FileNotFoundError:
+        return False
+
+
+def surroundings(directory: Path) -> dict[str, str]:
+    """Describe where a directory is, by traits that a reboot keeps. Those that cannot be read are left out. Raises OSError.
+
+    A pod is the same on every node, and a container when it is created again. The values are hashed, because machine-id(5) asks
+    programs not to expose that ID.
+    """
+    traits = {"path": os.fspath(directory.resolve()), "device": str(directory.stat().st_dev), "kind": "machine"}
+    if pods.in_pod():
+        traits |= {"kind": "pod", "pod": os.environ.get("POD", ""), "namespace": _text(_NAMESPACE_FILE)}
+    else:
+        cards = sorted(_text(device.with_name("address")) for device in Path("/sys/class/net").glob("*/device"))
+        traits |= {name: _text(path) for name, path in _MACHINE_FILES.items()}
+        traits |= {"cards": " ".join(cards), "name": os.environ.get("KEELFS_MACHINE", "")}
+        traits["host"] = "container" if _CONTAINER_NAME.fullmatch(host := socket.gethostname()) else host
+    return {name: " ".join(map(_hashed, value.split())) for name, value in traits.items() if value.strip()}
+
+
+def is_elsewhere(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
+    """Whether two results of `surroundings` are of different machines, or of different disks of one machine."""
+    changed = {name for name in before.keys() & now.keys() if before[name] != now[name]}
+    if "cards" in changed and not set(before["cards"].split()).isdisjoint(now["cards"].split()):
+        changed.remove("cards")  # one was added or replaced
+    # A rename changes only the path, and a reboot may change only the device's number.
+    return bool(changed - {"path", "device"}) or changed == {"path", "device"}
+
+
+def _text(path: str | Path) -> str:
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        return file.read(_SIZE_MAX)
+    return ""
+
+
+def _hashed(word: str) -> str:
+    return hashlib.blake2b(os.fsencode(word), digest_size=8, key=b"keelfs").hexdigest()
 
 
 def refusal(directory: Path, remove: str = "", *, danger: str = _SERVER_DANGER) -> str:

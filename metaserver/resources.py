@@ -14,6 +14,7 @@ from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.pace import Pace
 from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.replication import NodeReplicator
+from keelfs.metaserver.replica.start_holds import Hold, StartHolds
 from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.store.checkpointer import Checkpointer
@@ -37,6 +38,7 @@ class ServerResources:
     on_fatal: Callable[[BaseException], None]
     policy: Policy
     time: NodeTime
+    starts: StartHolds
     on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
     proxied_leader: Callable[[], str] = lambda: ""  # the leader's client address, if the other nodes may serve as proxies
     members: Callable[[], Sequence[Member]] = lambda: ()
@@ -68,6 +70,10 @@ class ServerResources:
     def cutoffs(self, volume: int) -> Cutoffs:
         """Return a volume's current cutoffs, against which policies compare the ages of files."""
         return cutoffs(self.store, volume, self.time.steady_ns(), self.time.wall_ns())
+
+    def hold(self, volume: int) -> Hold:
+        """Return what a volume keeps now, because the Raft group has started."""
+        return self.starts.hold(volume, self.time.steady_ns())
 
     def own_admin(self) -> str:
         """The admin address of this node."""

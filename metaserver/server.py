@@ -61,11 +61,12 @@ from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.port import dashboard_process, descriptors, health
 from keelfs.metaserver.port.health import HealthService
 from keelfs.metaserver.port.ports import Ports, ServedAddresses, unknown_host
-from keelfs.metaserver.replica import upgrade, waivers
+from keelfs.metaserver.replica import start_record, upgrade, waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.replica.replication import NodeReplicator, replication_for
 from keelfs.metaserver.replica.self_verification import SelfVerification
+from keelfs.metaserver.replica.start_holds import StartHolds
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.permits import REVIEW_S
 from keelfs.metaserver.store.ballast import Ballast
@@ -146,7 +147,8 @@ class Server:
         self._ready = ServedAddresses("", "")
 
         # The state, and the log that changes it.
-        self.store: Final = self._open_store()  # the applied state, for reading: only the log changes it
+        store, self._starts = self._open_store()
+        self.store: Final = store  # the applied state, for reading: only the log changes it
         self._time = NodeTime(partial(machine.last_time, self.store))
         self._changelog = changelog = self._open_changelog()
         self._checkpointer = Checkpointer(self.store, on_durable=self._on_durable, on_failed=self._fatal, beside=changelog)
@@ -157,10 +159,12 @@ class Server:
             changelog=changelog,
             waived=waivers.load(config.data_dir),
             on_marked=self._on_marked,
+            on_service_op=self._starts.observe,
             may_pause=True,
             prefetcher=self._prefetcher,
         )
         self._replicator = make_replication(config, self._applier)
+        self._replicator.greeting = lambda: start_record.greeting(self._starts.record)
 
         # What the node does while it leads.
         self.policy: Final = Policy(self.store, config, self._time, self._node_names)
@@ -197,7 +201,7 @@ class Server:
         """The identity of the cluster, known once the log is open."""
         return self._replicator.identity.cluster_id
 
-    def _open_store(self) -> LayeredStore:
+    def _open_store(self) -> tuple[LayeredStore, StartHolds]:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
         # Check the other Raft groups too, because 0.4.0 could no longer start them once the first one is upgraded.
@@ -214,18 +218,20 @@ class Server:
                 mirror.require_whole(store)
             except CorruptState as error:
                 raise StoreVersion(str(error)) from error
-            self._check_original()
+            starts = self._check_original(store)
             on_failure.pop_all()
-        return store
+        return store, starts
 
-    def _check_original(self) -> None:
-        """Refuse a copied data directory, and create the guard file that reveals future copies. Raises ServerError, OSError."""
-        directory = self.config.data_dir
-        if self.config.group != catalog.FIRST:
-            return
-        if copy_guard.is_copy(directory):
+    def _check_original(self, store: LayeredStore) -> StartHolds:
+        """Refuse an unconfirmed copy, and write the files that reveal future copies. Raises ServerError, OSError."""
+        directory, is_first = self.config.data_dir, self.config.group == catalog.FIRST
+        if is_first and copy_guard.is_copy(directory):
             raise ServerError(copy_guard.refusal(directory), ServerExitCode.CONFIG)
-        copy_guard.protect(directory)
+        record = start_record.load(directory, copy_guard.surroundings(directory))
+        start_record.save(directory, record)
+        if is_first:
+            copy_guard.protect(directory)
+        return StartHolds(store, record, partial(start_record.save, directory))
 
     def _open_changelog(self) -> Changelog | None:
         config, store = self.config, self.store
@@ -258,6 +264,7 @@ class Server:
             members=self._members,
             cluster_id=lambda: self.cluster_id,
             changelog=self._changelog,
+            starts=self._starts,
             syncs=lambda: Durations(self._replicator.counters.counts[:], self._replicator.counters.seconds),
         )
 
@@ -286,12 +293,13 @@ class Server:
         self._leadership.open()
         # Except on a single server, there must be no await between the replicator's start and this line. Otherwise the node
         # could be elected before the callback is set, and would miss its own election.
-        self._replicator.on_leading = self._leadership.switch
+        self._replicator.on_leading = self._on_leading
         if is_single:
-            self._leadership.switch(True)
+            self._on_leading(leading=True)
             await self._leadership.settled()
         else:
             self._start_task(partial(space.report_disk, self.resources), "disk evidence")
+            self._start_task(partial(self._starts.follow, self._replicator, self._time), "start")
         self._start_task(self._watch_log, "log")
         self._start_task(partial(space.make_room, self.resources), "disk space")
         self._start_task(self._time.run, "time")
@@ -390,6 +398,11 @@ class Server:
                     await leader_state.writes.stop()
 
     # --- callbacks for the components ---
+
+    def _on_leading(self, leading: bool) -> None:
+        if leading:
+            self._starts.meet(self._replicator, self._time)
+        self._leadership.switch(leading)
 
     def _proxied_leader(self) -> str:
         leader = self._leadership.leader

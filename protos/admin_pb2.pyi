@@ -82,6 +82,7 @@ class Volume(_message.Message):
     OUTDATED_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the volume."""
     id: _builtins.int
@@ -122,6 +123,10 @@ class Volume(_message.Message):
     def quarantine(self) -> Global___Quarantine:
         """Set if the volume is read-only because of damage."""
 
+    @_builtins.property
+    def hold(self) -> Global___StartHold:
+        """Set while a start of its servers may hold back its deletions. `keelfs volume claim` ends that."""
+
     def __init__(
         self,
         *,
@@ -144,14 +149,41 @@ class Volume(_message.Message):
         outdated: _builtins.bool = ...,
         moves: _builtins.int = ...,
         owner: _builtins.str = ...,
+        hold: Global___StartHold | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_pending_deletion", b"slices_pending_deletion", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "hold", b"hold", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_pending_deletion", b"slices_pending_deletion", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class StartHold(_message.Message):
+    """What a volume keeps, because its servers may have started from copies of their disks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNCLAIMED_FIELD_NUMBER: _builtins.int
+    YOUNG_S_FIELD_NUMBER: _builtins.int
+    unclaimed: _builtins.bool
+    """They are known to be copies, or on other machines. The volume deletes nothing."""
+    young_s: _builtins.int
+    """Unused objects that are younger than this must stay."""
+    def __init__(
+        self,
+        *,
+        unclaimed: _builtins.bool = ...,
+        young_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unclaimed", b"unclaimed", "young_s", b"young_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartHold: _TypeAlias = StartHold  # noqa: Y015
 
 @_typing.final
 class Quarantine(_message.Message):
@@ -2373,6 +2405,7 @@ class Evidence(_message.Message):
     LOST_CHANGES_FIELD_NUMBER: _builtins.int
     FULL_QUOTAS_FIELD_NUMBER: _builtins.int
     MORE_FULL_QUOTAS_FIELD_NUMBER: _builtins.int
+    UNCLAIMED_VOLUMES_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """The median duration of its last disk probes."""
     sync_pending_s: _builtins.float
@@ -2425,6 +2458,10 @@ class Evidence(_message.Message):
     def full_quotas(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullQuota]:
         """The first quotas and capacities that are full. Only the leader sets this."""
 
+    @_builtins.property
+    def unclaimed_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes that delete nothing, because the servers were started from copies. Only the leader sets this."""
+
     def __init__(
         self,
         *,
@@ -2446,10 +2483,11 @@ class Evidence(_message.Message):
         lost_changes: _abc.Iterable[Global___LostChanges] | None = ...,
         full_quotas: _abc.Iterable[Global___FullQuota] | None = ...,
         more_full_quotas: _builtins.int = ...,
+        unclaimed_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "full_quotas", b"full_quotas", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "lost_changes", b"lost_changes", "mirror", b"mirror", "more_full_quotas", b"more_full_quotas", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "disputed_volumes", b"disputed_volumes", "full_quotas", b"full_quotas", "in_pod", b"in_pod", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "lost_changes", b"lost_changes", "mirror", b"mirror", "more_full_quotas", b"more_full_quotas", "mounts", b"mounts", "refusals", b"refusals", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s", "unclaimed_volumes", b"unclaimed_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4502,19 +4540,23 @@ class HeldData(_message.Message):
 
     MIRROR_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
+    AFTER_START_FIELD_NUMBER: _builtins.int
     mirror: _builtins.str
     """The mirror's cluster ID. Empty for the backups."""
     bytes: _builtins.int
     """The size of the data."""
+    after_start: _builtins.bool
+    """The data waits for neither, but for the end of a StartHold."""
     def __init__(
         self,
         *,
         mirror: _builtins.str = ...,
         bytes: _builtins.int = ...,
+        after_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "mirror", b"mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_start", b"after_start", "bytes", b"bytes", "mirror", b"mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

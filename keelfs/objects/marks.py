@@ -19,13 +19,15 @@ Rules
 
 Not protected
  - Changes that have no mark yet.
- - An original that has not changed since it was cloned: the clone has all its marks, and deletes until the original checks.
+ - An original that has not changed since it was cloned: the clone has all its marks. metaserver/replica/start_holds.py covers
+   both.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -33,6 +35,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.base.tasks import in_daemon_thread
+from keelfs.base.wording import counted
 from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectDenied, ObjectStore, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.ownership import OwnerId
@@ -41,6 +44,8 @@ _T = TypeVar("_T")
 
 #: The most positions that the leader judges at a time. A volume normally has two marks. A full page says that more follow.
 JUDGED_MAX: Final = 256
+#: The change of a volume's settings that tells all nodes of a claim. The counter is never lower, so it changes nothing.
+CLAIM_JSON: Final = '{"slices_from": 1}'
 _OF_NO_HISTORY: Final = b"\xff" * 16
 
 
@@ -75,6 +80,29 @@ def disputed_advice(volume: str) -> str:
 
 def disputed_error(volume: str) -> str:
     return f"{disputed_text(volume)}. First {disputed_advice(volume)}"
+
+
+def unclaimed_text(volume: str) -> str:
+    return (
+        f"volume {volume!r} deletes no data: its servers were started from a copy of their disks, or on another machine, "
+        "and the original may need that data"
+    )
+
+
+def unclaimed_error(volume: str) -> str:
+    return f"{unclaimed_text(volume)}. First {disputed_advice(volume)}"
+
+
+def held_advice(volume: str) -> str:
+    return f"if this is no clone of a disk whose original is still needed, run `keelfs volume claim keel://SERVER/{volume}`"
+
+
+def held_error(volume: str, left_s: float) -> str:
+    hours = counted(math.ceil(left_s / 3600), "hour", "hours")
+    return (
+        f"volume {volume!r} keeps its earlier data for {hours} more, because its servers have started, and cannot tell a "
+        f"reboot from a clone of their disks. Wait, or, {held_advice(volume)}"
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -119,7 +119,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
         leader_state = self._owner_state()
         await self._collect_journals(request.name)
-        return await volume_admin.destroy(self._txn, leader_state, self._find(request.name), request, call.identity)
+        volume = self._find(request.name)
+        self._resources.starts.require_free(volume, self._resources.time.steady_ns())
+        return await volume_admin.destroy(self._txn, leader_state, volume, request, call.identity)
 
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:

@@ -70,6 +70,8 @@ async def collect(
             await _add_full_quotas(evidence, resources.store, await leader_state.limit_survey.full(), shows_names=shows_names)
     if isinstance(leader_state, LeaderState):
         _add_disputes(evidence, leader_state.marks)
+        if leader_state.owns_data():
+            evidence.unclaimed_volumes.extend(volume.name for volume in islice(resources.starts.unclaimed(), _STORES_MAX))
         with contextlib.suppress(CorruptState):
             await _add_lost_changes(evidence, resources.store, volumes, shows_names=shows_names)
     return evidence

@@ -26,6 +26,7 @@ from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.settings import check_volume_name
+from keelfs.objects.marks import unclaimed_error
 from keelfs.protos import admin_pb2
 
 #: The limit on concurrent moves out of one group. Each scans all keys of the group.
@@ -82,6 +83,7 @@ class MoveAdmin(GroupAdmin):
             f"there is no Raft group {group}; `keelfs cluster group list` shows the groups": target is None,
             f"Raft group {group} is drained; choose another, or use `keelfs cluster group add`": target and target.draining,
             "it is being loaded or destroyed": not volume.is_live,
+            unclaimed_error(volume.name): self._resources.starts.is_unclaimed(volume.id),
             f"it is moving to Raft group {move.group}; wait for that, or use --abort": move.phase in UNCOMMITTED,
             f"its move from Raft group {move.group} has not finished; wait for that": move.phase is Phase.ARRIVED,
             f"{copies} volumes are leaving its Raft group already; wait for one of them": copies >= COPIES_MAX,

@@ -20,6 +20,7 @@ class VolumeDescriber:
 
     def __init__(self, resources: ServerResources, pending_deletions: Mapping[int, int]) -> None:
         self._txn = txn = resources.store
+        self._resources = resources
         self._pending_deletions = pending_deletions
         self._group = resources.config.group if referrals.has_groups(resources) else 0
         self._quarantines = dict(quarantine.all_quarantines(txn))
@@ -42,6 +43,10 @@ class VolumeDescriber:
         message.settings_json = volume.settings_json
         if not volume.is_live:
             message.destroyed, message.loading = volume.destroyed, volume.loading
+        elif self._resources.starts.is_unclaimed(volume.id):
+            message.hold.unclaimed = True
+        elif (hold := self._resources.hold(volume.id)).starts:
+            message.hold.young_s = hold.keep_ns // 10**9 if hold.left_ns else 0
         if (usage := usage_of(txn, volume)) is not None:
             (message.bytes_used, message.inodes_used), (message.trash_bytes, message.trash_inodes) = usage
         if volume.id in self._pending_deletions:

@@ -567,7 +567,7 @@ class Archiver:
                     timeline.log_bytes -= covered_bytes
                     self._wants_base, self._wants_pruning = False, True
                     self._news.notify_all()
-                await in_thread(prune, timeline, list(self.unlisted))
+                await self.prune(timeline)
                 self._wants_pruning, self._base_error = False, ""
             except (FsError, _Outdated):  # the log upload has not caught up with the base, and `run` reports why
                 await asyncio.sleep(INTERVAL_S)
@@ -576,6 +576,11 @@ class Archiver:
                 _log.warning("the bases of the backups cannot be renewed; retrying", why=str(error))
                 await self._news.until(lambda: not self._base_error, CHECK_S)
                 await asyncio.sleep(INTERVAL_S)
+
+    async def prune(self, timeline: Timeline) -> None:
+        """Delete what no backup needs, unless this may be a copy whose original owns the archive. Raises one of FAILURES."""
+        if self._resources.starts.record.copied is None:
+            await in_thread(prune, timeline, list(self.unlisted))
 
     def _is_base_due(self) -> bool:
         timeline = self.timeline

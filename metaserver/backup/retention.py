@@ -53,6 +53,19 @@ def expired(backups: Sequence[AgedBackup], count: int, interval_s: int) -> list[
     return sorted({*surplus, *backups[: max(old, default=0)]}, key=lambda backup: backup.number)
 
 
+def expired_after_start(
+    backups: Sequence[AgedBackup], count: int, interval_s: int, *, started_s: float, keep_s: float
+) -> list[AgedBackup]:
+    """Like `expired`, but a backup from before a start, which was `started_s` ago, must have been expired for `keep_s`."""
+    then = [backup._replace(age_s=backup.age_s - keep_s) for backup in backups if backup.age_s and backup.age_s >= keep_s]
+    overdue = {backup.number for backup in expired(then, count, interval_s)}
+    return [
+        backup
+        for backup in expired(backups, count, interval_s)
+        if backup.number in overdue or backup.age_s is None or backup.age_s < started_s
+    ]
+
+
 def is_base_due(base_bytes: int, log_bytes: int) -> bool:
     """Whether the log after the newest base is long enough for a new base. Both sizes are as stored.
 

@@ -42,11 +42,12 @@ from keelfs.core.space import budgets, quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, Earlier, Latest, description_from
-from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
+from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread
 from keelfs.metaserver.backup.retention import AgedBackup
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.start_holds import Hold
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
@@ -98,6 +99,13 @@ def plan_of(volume: Volume) -> BackupPlan:
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
+
+
+def _expired(aged: list[AgedBackup], plan: BackupPlan, hold: Hold) -> list[AgedBackup]:
+    if not hold.left_ns:
+        return retention.expired(aged, plan.kept, plan.interval_s)
+    started_s, keep_s = (hold.keep_ns - hold.left_ns) / 1e9, hold.keep_ns / 1e9
+    return retention.expired_after_start(aged, plan.kept, plan.interval_s, started_s=started_s, keep_s=keep_s)
 
 
 class _Unlisted(NamedTuple):
@@ -162,8 +170,10 @@ class VolumeBackups:
     def kept_below(self, number: int) -> int:
         """Return the slice number below which the volume `number` must not delete anything (garbage.is_kept).
 
-        This is EVERYTHING until the archive has been read.
+        This is EVERYTHING until the archive has been read, and until the volume is claimed.
         """
+        if self._resources.starts.is_unclaimed(number):
+            return EVERYTHING
         if not self._archiver.is_on:
             return 0
         try:
@@ -373,7 +383,7 @@ class VolumeBackups:
                     self._forget_unlisted(volume.id)
                     await self._reconcile(timeline, volume)
         async with self._listing(adds=False) as timeline:
-            await in_thread(prune, timeline, list(self._archiver.unlisted))
+            await self._archiver.prune(timeline)
 
     async def _round_while_off(self, volumes: list[Volume]) -> dict[int, str]:
         errors: dict[int, str] = {}
@@ -535,8 +545,9 @@ class VolumeBackups:
             self._forget_unlisted(volume.id, [unlisted])
         if quarantine.find(self._txn, volume.id) is not None:
             return
+        hold = self._resources.hold(volume.id)  # before the ages, so that no earlier backup seems younger than the start
         entries = {self._with_age(volume, backup): backup for backup in self._listed[plan.uuid].earlier}
-        due = retention.expired(list(entries), plan.kept, plan.interval_s)
+        due = _expired(list(entries), plan, hold)
         if due and not await self._marks.may_expire_backups(volume.id):
             due = []
         if expired := [entries.pop(old) for old in due]:

@@ -1,6 +1,7 @@
 """Judges the marks in the volumes' stores, and keeps them current (keelfs/objects/marks.py).
 
-A volume is *disputed* if its store has a mark that its history lacks. It still accepts changes, but deletes nothing.
+A volume is *disputed* if its store has a mark that its history lacks. It still accepts changes, but deletes nothing. An
+*unclaimed* volume (replica/start_holds.py) is refused in the same places, but keeps its marks current.
 
 Rules
  - A history that only writes must protect its data too. So the leader records the position of each volume that has changed.
@@ -39,7 +40,7 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.settings import is_presigned
-from keelfs.objects.marks import JUDGED_MAX, Verdict, disputed_error
+from keelfs.objects.marks import JUDGED_MAX, Verdict, disputed_error, unclaimed_error
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
@@ -92,7 +93,8 @@ class MarkWatch:
         self._group: asyncio.TaskGroup | None = None  # None unless the leader makes its own checks
 
     def is_disputed(self, volume: int) -> bool:
-        return volume in self._disputed
+        """Whether the volume is disputed or unclaimed."""
+        return volume in self._disputed or self._resources.starts.is_unclaimed(volume)
 
     def disputed(self) -> Iterator[str]:
         """Yield the names of the disputed volumes."""
@@ -192,8 +194,12 @@ class MarkWatch:
 
     # --- the leader's own checks ---
 
-    async def require_undisputed(self, number: int, *, is_routine: bool = False) -> None:
+    async def require_undisputed(self, number: int) -> None:
         """Check the volume's marks now. Raises FsError if it is disputed or the store fails, CorruptState, ReplicationError."""
+        await self._require_marks(number, is_routine=False)
+        self._refuse_if_unclaimed(reads.volume(self._txn, number))
+
+    async def _require_marks(self, number: int, *, is_routine: bool) -> None:
         volume = reads.volume(self._txn, number)
         cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
         objects = buckets.required(self._resources.config.buckets).of_volume(volume.name, volume.settings_json, cluster)
@@ -217,6 +223,11 @@ class MarkWatch:
         """Raise FsError if the last verdict has found the volume disputed."""
         if volume.id in self._disputed:
             raise _refusal(volume)
+        self._refuse_if_unclaimed(volume)
+
+    def _refuse_if_unclaimed(self, volume: Volume) -> None:
+        if volume.is_live and self._resources.starts.is_unclaimed(volume.id):
+            raise FsError(errno.EBUSY, unclaimed_error(volume.name))
 
     async def refuse_if_disputed(self, volume: Volume, *, needs_verdict: bool) -> None:
         """Check the volume's marks before a command removes its backups. Raises FsError if it is disputed.
@@ -243,12 +254,12 @@ class MarkWatch:
         """Check the volume's marks, and return whether its backups may expire. A check that takes long postpones that."""
         checks = self._before_expiry
         if self._group is None:
-            return self._resources.config.buckets is None and number not in self._disputed
+            return self._resources.config.buckets is None and not self.is_disputed(number)
         if number not in checks:
             is_store_slow = not all(check.done() for check in checks.values())
             checks[number] = self._group.create_task(self._check(number))
             await asyncio.wait([checks[number]], timeout=0 if is_store_slow else _WAIT_S)
-        return checks[number].done() and checks.pop(number).result() and number not in self._disputed
+        return checks[number].done() and checks.pop(number).result() and not self.is_disputed(number)
 
     async def run(self) -> None:
         """Check the volumes that are due, until cancelled. Each has its own task, so that none waits for another's store."""
@@ -291,7 +302,7 @@ class MarkWatch:
         self._tried.pop(number, None)
         self._tried[number] = history.position(self._txn, number)
         try:
-            await self.require_undisputed(number, is_routine=is_routine)
+            await self._require_marks(number, is_routine=is_routine)
         except _FAILURES as error:  # StoreWatch reports a store that fails
             self._written.discard(number)
             failure = error.errno if isinstance(error, FsError) else errno.EIO

@@ -153,8 +153,8 @@ class BackgroundWork:
         another owner has adopted, or has another history. A fenced source returns nothing, because its successor owns the
         objects.
 
-        Slices of a moving volume, and slices that backups still need, are returned with a time that is never due. This way they
-        still count against the limits of the caller's scan.
+        Slices of a moving volume, and slices that backups or a hold still need, are returned with a time that is never due.
+        This way they still count against the limits of the caller's scan.
         """
         if not self._leader.owns_data():
             return iter(())
@@ -168,11 +168,14 @@ class BackgroundWork:
             if deletion.volume not in quarantined and not is_barred(deletion.volume)
         )
         kept_below, deletable_ns = cache(self._backups.kept_below), cache(self._backups.deletable_ns)
+        hold = cache(self._resources.hold)
 
-        def is_backed_up(deletion: PendingDeletion) -> bool:
-            return deletion.queued_ns > deletable_ns(deletion.volume) or is_kept(deletion.slice, kept_below(deletion.volume))
+        def is_needed(deletion: PendingDeletion) -> bool:
+            number, _, volume, queued_ns = deletion
+            is_backed_up = queued_ns > deletable_ns(volume) or is_kept(number, kept_below(volume))
+            return is_backed_up or hold(volume).keeps(number, queued_ns)
 
         return (
-            deletion._replace(queued_ns=_NEVER) if is_moving(deletion.volume) or is_backed_up(deletion) else deletion
+            deletion._replace(queued_ns=_NEVER) if is_moving(deletion.volume) or is_needed(deletion) else deletion
             for deletion in deletions
         )

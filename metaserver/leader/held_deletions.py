@@ -1,4 +1,4 @@
-"""Adds up the deleted data that stays in the store because a mirror or the backups are behind, for `keelfs status` and `gc`."""
+"""Adds up the deleted data that stays in the store for a mirror, the backups or a hold, for `keelfs status` and `gc`."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ BUSY_LAG_S: Final = 600.0
 #: The fraction of the leader's time that counting a long queue may take.
 _TIME_SHARE: Final = 0.01
 _BACKUPS: Final = ""  # the key that stands for the backups among the mirrors' IDs
+_START: Final = "start"  # likewise for the hold after a start
 
 
 class HeldDeletions:
@@ -38,7 +39,7 @@ class HeldDeletions:
         self._archiver = archiver
         self._backups = backups
         self._began_s = resources.clock()
-        self._sizes: dict[int, Counter[str]] = {}  # held bytes, by volume and then by mirror ID or _BACKUPS
+        self._sizes: dict[int, Counter[str]] = {}  # held bytes, by volume and then by mirror ID, _BACKUPS or _START
 
     def of_all_volumes(self) -> list[admin_pb2.HeldData]:
         """The result of the last count."""
@@ -61,8 +62,11 @@ class HeldDeletions:
 
     async def _count(self) -> None:
         holders, sizes = self._holders(), defaultdict[int, Counter[str]](Counter)
-        deletable_ns = cache(self._backups.deletable_ns)
-        async for deletion in paced(reads.pending_deletions(Paged(self._resources.store)) if holders else ()):
+        deletable_ns, hold = cache(self._backups.deletable_ns), cache(self._resources.hold)
+        may_be_held = holders or self._resources.starts.has_started
+        async for deletion in paced(reads.pending_deletions(Paged(self._resources.store)) if may_be_held else ()):
+            if hold(deletion.volume).keeps(deletion.slice, deletion.queued_ns):
+                sizes[deletion.volume][_START] += deletion.size
             for holder, (copied_ns, overdue_ns) in holders.items():
                 if (deletable_ns(deletion.volume) if holder == _BACKUPS else copied_ns) < deletion.queued_ns <= overdue_ns:
                     sizes[deletion.volume][holder] += deletion.size
@@ -85,4 +89,7 @@ class HeldDeletions:
 
 
 def _to_messages(sizes: Counter[str]) -> list[admin_pb2.HeldData]:
-    return [admin_pb2.HeldData(mirror=holder, bytes=size) for holder, size in sizes.most_common()]
+    return [
+        admin_pb2.HeldData(mirror="" if holder == _START else holder, bytes=size, after_start=holder == _START)
+        for holder, size in sizes.most_common()
+    ]

@@ -310,9 +310,12 @@ class VolumeMover:
         unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
         await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
         checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
-        cutoffs = self._mover.resources.cutoffs(self.volume)
+        resources = self._mover.resources
+        cutoffs, hold = resources.cutoffs(self.volume), resources.hold(self.volume)
         async for move in paced(batch):
             reason = await checks.objection(move, cutoffs) or plan.objection(move)
+            if move.target.is_archive and resources.starts.keeps_readable(hold, self.volume, move.slice):
+                reason = reason or NotMoved.STARTED
             if reason or move.slice not in unshared:
                 plan.settle(move, reason or NotMoved.BORROWED)
             else:

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, cast
 from keelfs.base.log import get_logger
 from keelfs.core import codec, keys, machine, reads, volumes
 from keelfs.core.cluster import formats, history, succession
-from keelfs.core.entry import Entry, Item, Result, Run
+from keelfs.core.entry import Entry, Item, Op, Result, Run
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
@@ -116,15 +116,16 @@ class Applier:
         changelog: Changelog | None = None,
         waived: Collection[int] = (),
         on_marked: Callable[[int, bytes], None] = lambda index, payload: None,
+        on_service_op: Callable[[Entry, Op], None] = lambda entry, op: None,
         may_pause: bool = False,
         prefetcher: Prefetcher | None = None,
     ) -> None:
         """Create the state machine.
 
         `changelog` receives a record of every entry. `waived` has the indexes of entries whose failing operations are refused
-        (waivers.py). `on_marked` is called after each marker, on every node. With `may_pause`, a costly entry is spread over
-        several calls of `apply` (stepwise.py). With a `prefetcher`, `apply` returns a future instead of blocking on pages that
-        are not in memory.
+        (waivers.py). On every node, `on_marked` is called after each marker, and `on_service_op` after each successful
+        operation without a session. With `may_pause`, a costly entry is spread over several calls of `apply` (stepwise.py).
+        With a `prefetcher`, `apply` returns a future instead of blocking on pages that are not in memory.
         """
         self._prefetcher = prefetcher
         self._prefetched_index = 0  # the last entry whose pages were prefetched
@@ -132,6 +133,7 @@ class Applier:
         self._unfinished: Application | None = None
         self.observers: Observers | None = None
         self._on_marked = on_marked
+        self._on_service_op = on_service_op
         self.last_wall_ns = 0  # the wall-clock time of the last entry that this process has applied
         self._waived = waived
         self._damage = KnownDamage()
@@ -195,6 +197,9 @@ class Applier:
                 observe(entry, store.writes)
         store.mark_applied(index)
         self.last_wall_ns = entry.wall_ns
+        for item, result in zip(entry.items, results, strict=False):
+            if not item.session and not result.errno:
+                self._on_service_op(entry, item.op)
         if changelog is not None:
             now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
             position = history.position(store)

@@ -23,7 +23,7 @@ from keelfs.metaserver.activity.history import FILE_NAME as USAGE_FILE
 from keelfs.metaserver.activity.history import _valid_blocks, unpacked
 from keelfs.metaserver.config import LOG_SEGMENT_MIN
 from keelfs.metaserver.groups import mirror_nodes
-from keelfs.metaserver.replica import waivers
+from keelfs.metaserver.replica import start_record, waivers
 from keelfs.metaserver.store import marks
 from keelfs.objects.encryption import Encryption
 from keelfs.raft.image.file import ImageReader
@@ -97,6 +97,7 @@ def write() -> None:
         _load_dumps(server)
     for directory in (NODE, SINGLE):
         (directory / copy_guard.FILE_NAME).unlink()
+        (directory / start_record.FILE_NAME).unlink()  # it describes this machine; `_write_setup_files` has an example
         (directory / "state/ballast").unlink(missing_ok=True)  # megabytes of zeros
         (directory / "state/lock.mdb").unlink()  # its layout depends on the C library
     _write_setup_files()
@@ -111,11 +112,15 @@ def _write_setup_files() -> None:
     group_directory.note_start(SETUP, 2)
     group_directory.path(SETUP, 2).mkdir(parents=True)
     mirror_nodes.write(group_directory.path(SETUP, 2), ["n1", "n2"])
+    starts = [start_record.Start(*range(first, first + 5)) for first in (1, 6, 11)]
+    start_record.save(SETUP, start_record.StartRecord(*starts, claimed={1: 16}, policy_set={2: 17}))
 
 
 def read_setup_files() -> dict[str, Any]:
     plans = [local_plan.plan(SETUP / name) for name in ("one", "three")]
-    return {
+    record = start_record.load(SETUP, {})
+    starts = [record.latest, record.previous, record.copied, record.claimed, record.policy_set]
+    return ({"last start": starts} if record.latest else {}) | {
         "plans": [f"{plan.data(node)} {node.listen} {node.admin} {node.peer}" for plan in plans for node in plan.nodes],
         "groups": [
             group_directory.requested_count(SETUP),

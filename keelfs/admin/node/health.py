@@ -25,7 +25,7 @@ from keelfs.base.wording import age_text, duration_text, second_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.metaserver.mirror.site_loss import SILENT_MAX_MS
-from keelfs.objects.marks import disputed_advice, disputed_text
+from keelfs.objects.marks import disputed_advice, disputed_text, unclaimed_text
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 from keelfs.raft.fitness import Wait
 
@@ -144,6 +144,9 @@ def _group_findings(view: ClusterView) -> Iterator[Problem]:
         yield from mirror_health.at_source(view.mirrors)
     for volume in leader.evidence.disputed_volumes:
         yield Problem(ProblemKind.STORE_DISPUTED, volume, disputed_text(volume), disputed_advice(volume))
+    for volume in leader.evidence.unclaimed_volumes:
+        if volume not in leader.evidence.disputed_volumes:
+            yield Problem(ProblemKind.STORE_DISPUTED, volume, unclaimed_text(volume), disputed_advice(volume))
     if leader.evidence.rival:
         text = f"another cluster may accept writes too, because the former source answers: {leader.evidence.rival}"
         advice = f"choose the cluster that stays, and {_demote_advice(view)} at the others and at the former source"

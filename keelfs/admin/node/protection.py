@@ -19,6 +19,7 @@ from keelfs.base import pods
 from keelfs.base.wording import age_text, counted, size_text
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
+from keelfs.objects.marks import held_advice
 from keelfs.protos import admin_pb2, changelog_pb2
 
 #: The store normally lacks the last 3 s. A new leader, or a new base after a restore, takes longer.
@@ -206,8 +207,11 @@ def _group_problems(group: GroupBackups, in_pods: bool | None = None) -> Iterato
 
 
 def held_deletions(held: admin_pb2.HeldData) -> Problem:
-    """Describe which backup or mirror keeps deleted data in the store, and how to free that space."""
+    """Describe what keeps deleted data in the store, and how to free that space."""
     text = f"{size_text(held.bytes)} of deleted data stay in the store"
+    if held.after_start:
+        text += " for as long as the trash keeps files, because the servers have started, and cannot tell a reboot from a clone"
+        return Problem(ProblemKind.DELETIONS_HELD, "start", text, f"wait, or, {held_advice('VOLUME')}")
     mirror = held.mirror[:8]
     if not mirror:
         advice = "repair or enlarge their store, or choose another with `keelfs backup setup SERVER --store STORE`"

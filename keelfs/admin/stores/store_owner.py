@@ -35,7 +35,7 @@ from keelfs.core.cluster.forks import APART
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
 from keelfs.objects import marks, ownership, sharing
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, store_errors
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, is_full, store_errors
 from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -130,7 +130,7 @@ def take_ownership(
             try:
                 ownership.write(store, prefix, replace(owner, since_s=record.since_s))
             except ObjectStoreFull:
-                if effort is not Effort.BY_ITSELF:  # an outdated record must not stop the commands that free space
+                if effort is Effort.UPDATE:  # an outdated record must not stop the commands that free space
                     raise
     if store_lost((client.volume(volume.name) if counters else volume).settings_json):
         client.set_volume(volume.name, json.dumps({"store_lost": ""}))
@@ -164,7 +164,7 @@ def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Eff
 
 
 class Disputed(ClientError):
-    """The store has a mark that the volume's history lacks (keelfs/objects/marks.py)."""
+    """The store has a mark that the volume's history lacks (keelfs/objects/marks.py), or the volume is unclaimed."""
 
 
 def require_undisputed(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> None:
@@ -173,6 +173,25 @@ def require_undisputed(client: AdminClient, volume: admin_pb2.Volume, store: Obj
         return
     if not asyncio.run(_marks(client, volume, store).check(partial(_judge, client, volume.name))):
         raise Disputed(marks.disputed_error(volume.name))
+    if volume.hold.unclaimed:
+        raise Disputed(marks.unclaimed_error(volume.name))
+
+
+def end_hold_if_full(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore) -> admin_pb2.Volume:
+    """End the hold after a start if the store is full, as the trash gives way in a full volume. Returns the current volume.
+
+    An unclaimed volume stays so. Raises Disputed, ClientError and ObjectStoreError.
+    """
+    if volume.HasField("hold") and not volume.hold.unclaimed and _is_full(store, volume):
+        require_undisputed(client, volume, store)
+        return client.set_volume(volume.name, marks.CLAIM_JSON)
+    return volume
+
+
+def _is_full(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
+    with suppress(ObjectStoreError):  # the credentials may only allow deletions
+        return is_full(store, VolumeSettings.parse(volume.settings_json).block_bytes)
+    return False
 
 
 def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
@@ -191,6 +210,8 @@ def confirm_history(client: AdminClient, volume: admin_pb2.Volume) -> bool:
         closing(open_store(url, create=False)) as store,
     ):
         was_disputed |= confirm(store)
+        if volume.HasField("hold") and not volume.HasField("quarantine"):  # a damaged volume refuses all changes
+            volume = client.set_volume(volume.name, marks.CLAIM_JSON)
         require_undisputed(client, volume, store)
     return was_disputed
 

@@ -73,7 +73,7 @@ def gc(
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
     from keelfs.admin.stores.garbage import FAILED, collect_needed, find
-    from keelfs.admin.stores.store_owner import require_undisputed, take_ownership
+    from keelfs.admin.stores.store_owner import end_hold_if_full, require_undisputed, take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
@@ -89,6 +89,11 @@ def gc(
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
+        store_url = json.loads(volume.settings_json)["store"]
+        if delete and volume.HasField("hold"):
+            with store_errors(*FAILED), closing(open_store(store_url)) as store:
+                volume = end_hold_if_full(client, volume, store)
+
         def read_needed(origin: int) -> NeededSlices:
             in_use = collect_needed(_with_progress(client.slices_in_use(volume.name)))
             # Ask about backups after reading the slices, so that a backup that has lost its snapshot meanwhile is covered.
@@ -98,7 +103,6 @@ def gc(
         # A volume that is being loaded does not have all its slices yet.
         adopted = {number: source.prefix for number, source in objects.origins.items() if source.owned and not volume.loading}
         prefixes = {0: objects.prefix} | adopted
-        store_url = json.loads(volume.settings_json)["store"]
         findings = {}
         removed = garbage.ObjectCount()
         workers = Processes(processes, count_progress)
@@ -106,7 +110,7 @@ def gc(
         steps = stack.enter_context(saved_steps(resume, task, say))
         for origin, prefix in prefixes.items():
             needed_slices = read_needed(origin)
-            cutoff_s = min(time.time(), client.now_s()) - older_than_s
+            cutoff_s = min(time.time(), client.now_s()) - max(older_than_s, volume.hold.young_s)
             leaked = stack.enter_context(tempfile.TemporaryFile("w+"))
             findings[origin] = find(store_url, prefix, needed_slices, cutoff_s, workers, leaked, steps)
         report, unfreed = garbage.merge_reports([*findings.values()]), list[str]()
@@ -154,10 +158,15 @@ def _why_unfreed(client: AdminClient, volume: Volume, store: ObjectStore, report
     """Return messages that explain which deletions are held back, and what fills the store if it is still full."""
     from keelfs.admin.node.protection import held_deletions
     from keelfs.admin.stores.garbage import why_still_full
+    from keelfs.objects.garbage import ObjectKind
+    from keelfs.objects.marks import held_advice
 
     retained = client.kept_data(volume.name)
+    # A hold ends by itself, so it must not fail a scheduled job after each reboot.
+    if any(held.after_start for held in retained.held) or (volume.hold.young_s and report.counts[ObjectKind.YOUNG].objects):
+        say(f"since the servers have started, unused data stays as long as the trash keeps files; {held_advice(volume.name)}")
     return [
-        *map(str, map(held_deletions, retained.held)),
+        *[str(held_deletions(held)) for held in retained.held if not held.after_start],
         *why_still_full(client, volume, store, report, retained.snapshot_bytes),
     ]
 

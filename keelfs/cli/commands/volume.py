@@ -445,6 +445,8 @@ def destroy_volume(
         volume = client.volume(name)
         warn_if_attached(client, name)
         _warn_of_full_backups(client, name)
+        if volume.hold.young_s:
+            volume = _end_hold_if_full(client, volume)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
@@ -467,6 +469,16 @@ def destroy_volume(
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:
         say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+
+
+def _end_hold_if_full(client: AdminClient, volume: admin_pb2.Volume) -> admin_pb2.Volume:
+    from keelfs.admin.stores.store_owner import end_hold_if_full
+    from keelfs.objects.object_store import ObjectStoreError
+    from keelfs.objects.stores import open_store
+
+    with suppress(ObjectStoreError), closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
+        return end_hold_if_full(client, volume, store)
+    return volume
 
 
 def _warn_of_full_backups(client: AdminClient, name: str) -> None:

@@ -49,6 +49,7 @@ class NotMoved(enum.StrEnum):
 
     QUEUED = "waiting for its turn"
     MIRROR = "waiting until a mirror's store has copied it"
+    STARTED = "its policy is new, and the servers may have started from a clone; wait, or run `keelfs volume claim`"
     TOO_MANY = "left for a later pass"
     SHARED = "shared with a file or a name that is not due"
     CROWDED = f"shared by more than {OWNERS_MAX} files or names"

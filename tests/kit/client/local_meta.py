@@ -41,6 +41,8 @@ from keelfs.metaserver.leader import elected_state
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.applier import Applier, Proposal
+from keelfs.metaserver.replica.start_holds import StartHolds
+from keelfs.metaserver.replica.start_record import StartRecord
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import DETACHED
@@ -127,6 +129,7 @@ class LocalMeta:
                 _fail,
                 Policy(self.store, ServerConfig(Path()), NodeTime(int)),
                 NodeTime(lambda: machine.last_time(self.store), time.time_ns),
+                StartHolds(self.store, StartRecord(), lambda _: None),
             )
         )
         state.observers = self.leader.observers

@@ -97,6 +97,7 @@ class FakeReplicator:
         self.state = state
         self.directory = directory
         self.on_leading = lambda leading: None
+        self.greeting = bytes
         self.failed = asyncio.get_running_loop().create_future()
         self.identity = SimpleNamespace(cluster_id=CLUSTER_ID, node_id=f"{name}-disk")
         self.counters = SyncCounters()
@@ -175,6 +176,9 @@ class FakeReplicator:
 
     def links(self):
         return {}
+
+    def greetings(self):
+        return {name: node.greeting() for name, node in self.log.nodes.items() if node is not self}
 
     def refusals(self):
         return {}

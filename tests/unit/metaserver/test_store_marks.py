@@ -479,7 +479,7 @@ async def test_routine_checks_do_not_delay_the_check_of_a_deletion(
         watch = site.server.leader_state.marks
         fault = Fault(monkeypatch, "list", "vol/shared/", hangs=True)
         for _ in range(20):
-            group.create_task(watch.require_undisputed(1, is_routine=True))
+            group.create_task(watch._check(1, is_routine=True))
         await fault.wait_for_hits(8)
         group.create_task(watch.require_undisputed(1))
         await fault.wait_for_hits(9)

@@ -115,6 +115,18 @@ def classes(s3: StrictS3) -> list[str]:
     return list(s3.bucket.classes().values())
 
 
+@pytest.mark.full
+async def test_a_new_policy_archives_no_earlier_data_soon_after_a_start(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3):
+        pass
+    async with running(tmp_path, s3) as site:
+        assert (await site.run()).not_moved == {NotMoved.STARTED: len(DATA)}
+        assert "GLACIER" not in classes(s3)
+        site.harness.server.resources.time._steady_ahead_ns += 25 * 3600 * 10**9
+        await site.run_once()
+        await until(lambda: "GLACIER" in classes(s3))
+
+
 def refuse_copies(s3: StrictS3, part: str) -> None:
     def fault(call: Call) -> None:
         if "x-amz-copy-source" in call.fields and part in call.key:
