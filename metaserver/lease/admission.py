@@ -2,7 +2,8 @@
 
 - A request waits until other sessions have returned their leases on the directories that it uses (invariant L1).
 - If such a lease was revoked, a change also waits until the former leaseholder has written back (claims.py).
-- The rename of a directory waits until the leaseholders below it have written back (directory_renames.py).
+- The rename of a directory waits until the leaseholders below it have written back (directory_renames.py). So does a
+  change that may open it up.
 - A mount in a lease rotation first waits for its turn, which is called its *quantum* (rotations.py).
 - A change also waits for leaseholders if it may need their *headroom*: the quota that is kept free for their unsent changes,
   one fixed *window* for each leaseholder (headroom.py).
@@ -41,7 +42,7 @@ from keelfs.core.model import DIRECTORY_TYPE, NAME_MAX, Inode, Volume
 from keelfs.core.operations import changes_that, requests_that
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
-from keelfs.core.tree import directory, inode_creation
+from keelfs.core.tree import directory, inode_creation, old_places
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease import conflicts
@@ -65,6 +66,7 @@ _CONFLICTING: Final = (
     .intersection(footprint.FIELDS)
 )
 _OPENING: Final = changes_that(Does.OPEN)
+_SETTING_PERMISSIONS: Final = ("setattr", "setxattr", "removexattr")
 _SUMMING_UP: Final = requests_that(Does.SUM_UP)
 
 _Target = int | tuple[int, bytes]
@@ -162,7 +164,7 @@ class Admission:
         already waited for the leaseholders' reports.
         """
         table, message = self._table, getattr(request, kind)
-        sums_up = _sums_up(stream, kind, message)
+        sums_up = _sums_up(stream, kind, message) or (kind == "readdir" and self._depends_on_old_places(message))
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged", "settle") or sums_up):
             return False
         if kind == "open" and self.removals.defers_open(message.ino, partial(again, reported)):
@@ -185,6 +187,8 @@ class Admission:
             recalls = [(leaseholder, REPORT) for leaseholder in leaseholders if leaseholder != stream.session]
             reported = True
         writers = self.renames.writers(stream, request) if kind == "rename" else NOBODY
+        if kind in _SETTING_PERMISSIONS:
+            writers = self.renames.removers(stream, request)
         if not recalls and writers.leaseholders:
             recalls = writers.recalls(table, reported=reported)
             reported = True
@@ -297,7 +301,11 @@ class Admission:
         if kind == "resolve":
             return self._recalls_on_path(session, message.start, message.path)
         if kind == "lookup":  # Resolve it like a path, because the name may be "..", which is not a stored entry.
-            return self._recalls_on_path(session, message.parent, message.name.partition(b"/")[0])
+            recalls = self._recalls_on_path(session, message.parent, message.name.partition(b"/")[0])
+            with contextlib.suppress(CorruptState):  # the read reports it
+                if message.cred.uid and (deciding := old_places.deciding(self._txn, message.parent, message.name)):
+                    recalls += self._table.conflicting_recalls(session, [inode.ino for inode in deciding])
+            return recalls
         if kind not in footprint.FIELDS:
             return []
         touched = footprint.parents(kind, message)
@@ -311,6 +319,13 @@ class Admission:
             for inode in self._inodes(kind, message):
                 touched += self._table.covering(inode)
         return self._table.conflicting_recalls(session, touched)
+
+    def _depends_on_old_places(self, message: meta_pb2.ReadDir) -> bool:
+        """Whether this is a user's listing of the trash, which an unsent change of permissions may affect."""
+        with contextlib.suppress(CorruptState):  # the read reports it
+            listed = footprint.find(self._txn, message.ino) if message.cred.uid else None
+            return listed is not None and old_places.has_hidden_entries(listed)
+        return False
 
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import footprint, keys, lost_changes, machine
-from keelfs.core.entry import Incomplete, Item, NoteLostChanges, ReceiveVolume, Rename, Repair, Result
+from keelfs.core.entry import Incomplete, Item, NoteLostChanges, ReceiveVolume, Rename, Repair, Result, SetAttrValid
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode import acl
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.region import Region
@@ -27,6 +28,8 @@ _INCOMPLETE: Final = (
     "the directory was not renamed, because a mount that was writing in it is lost, and files may be missing. "
     "Check them, and then rename it again"
 )
+
+_PERMISSIONS: Final = SetAttrValid.MODE | SetAttrValid.UID | SetAttrValid.GID
 
 _log = get_logger(__name__)
 
@@ -90,6 +93,22 @@ class DirectoryRenames:
             [session for session in sorted(leaseholders) if any(trees.among(table.directories_of(session)))],
             [session for session in sorted(claimants) if any(trees.among(table.claims.of_session(session)))],
         )
+
+    def removers(self, stream: Stream, request: meta_pb2.Request) -> Writers:
+        """Find the leaseholders that must write back before a change of permissions may open up a directory.
+
+        A removal stores what the directories above it demand at the moment when it is logged (core/tree/old_places.py).
+        """
+        if request.HasField("setattr"):
+            ino = request.setattr.ino if request.setattr.valid & _PERMISSIONS else 0
+        else:
+            change = request.setxattr if request.HasField("setxattr") else request.removexattr
+            ino = change.ino if change.name == acl.ACCESS else 0
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
+            inode = footprint.find(self._txn, ino)
+            if inode is not None and inode.is_dir and inode.nlink > 2 and (inode.acl or inode.mode & 0o111 != 0o111):
+                return Writers(sorted(set(self._table.leaseholders_in(stream.volume, (ino,))) - {stream.session}), [])
+        return NOBODY
 
     def mark(self, stream: Stream, request: meta_pb2.Request, steady_ns: int) -> Incomplete | None:
         """Return the mark that makes a rename fail, or None if it may take effect. Call this when its wait is over."""

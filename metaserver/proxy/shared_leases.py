@@ -23,6 +23,8 @@ from keelfs.core.model import Inode
 from keelfs.core.operations import SUBJECTS, requests_with
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS
+from keelfs.core.tree import old_places
+from keelfs.core.tree.loaded_trash import REMOVED
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.session.local_sessions import FIRST_SESSION
@@ -99,7 +101,7 @@ class SharedLeases:
                 # answer is delivered only after this node has caught up. `reported` is set on the retry after such an answer.
                 is_unknown = not inodes and not reported
             if kind == "lookup":
-                inodes.append(reads.lookup(self._txn, ino, message.name))
+                inodes += [reads.lookup(self._txn, ino, message.name), *old_places.deciding(self._live, ino, message.name)]
         needed = [_covering_ino(inode) for inode in inodes if inode.volume == stream.volume]
         missing = [number for number in needed if shared.get(number) not in allowed]
         if not missing and not is_unknown:
@@ -111,7 +113,9 @@ class SharedLeases:
     def _covers_file(self, parent: int, name: bytes) -> bool:
         """Whether all sessions may read the directory, and the entry needs no lease of its own."""
         uplink = self._link.get()
-        return uplink is not None and uplink.shared.get(parent) == 0 and reads.is_only_name(self._live, parent, name)
+        if uplink is None or uplink.shared.get(parent) != 0 or REMOVED.fullmatch(name):  # the trash needs the old place too
+            return False
+        return reads.is_only_name(self._live, parent, name)
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
         uplink = self._link.get()

@@ -21,7 +21,7 @@ from keelfs.core.footprint import find
 from keelfs.core.inode import ancestors, gates
 from keelfs.core.inode.gates import Gate
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
-from keelfs.core.model import Inode
+from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 
@@ -32,6 +32,13 @@ _ACL_BYTES_PER_STEP: Final = 64
 def has_hidden_entries(directory: Inode) -> bool:
     """Whether this is the directory of an owner other than root in an hour of the trash."""
     return directory.flags & (TRASH | IMMUTABLE) == TRASH and directory.uid != 0
+
+
+def deciding(txn: ReadTxn, parent: int, name: bytes) -> list[Inode]:
+    """Return the directories whose permissions decide whether a name exists for its owner, if it is in the trash."""
+    directory = find(txn, parent) if name[:1].isdigit() and len(name) <= NAME_MAX else None
+    value = txn.get(keys.dentry(parent, name)) if directory is not None and has_hidden_entries(directory) else None
+    return [] if value is None else list(filter(None, trash.walk_up(txn, trash.origin_of(name, None)[0])))
 
 
 def gates_above(txn: ReadTxn, ino: int, uid: int) -> list[Gate]:

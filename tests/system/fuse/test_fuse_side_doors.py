@@ -139,6 +139,15 @@ def test_what_happens_to_the_old_place_later_reveals_nothing(team: Team, change:
     assert_readable(entry, MEMBER)
 
 
+@pytest.mark.parametrize("opener", ["one", "two"])
+def test_a_removal_in_a_journal_precedes_a_later_opening(team: Team, opener: str) -> None:
+    assert team.cluster.holder(team.file.parent)
+    ino = team.file.stat().st_ino
+    team.file.unlink()
+    (getattr(team, opener) / team.top.name).chmod(0o777)
+    assert_hidden(team, team.entry(ino))
+
+
 def test_commands_and_the_api_show_no_more_than_the_mount(team: Team) -> None:
     entry = team.remove()
     team.top.chmod(0o777)
