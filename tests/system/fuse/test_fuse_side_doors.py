@@ -13,10 +13,12 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from jepsen.programs import Program
 from keelfs import Volume
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.inode_flags import NODUMP, set_flags
 from tests.kit.real.pod_traits import Trait
+from tests.kit.real.releases import FIRST, running, unpack
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE, BOB, User, as_user, outcome, refusal_to
 from tests.kit.waiting import wait_for
@@ -62,14 +64,18 @@ def mounted(module_home: Path) -> Iterator[tuple[Cluster, Path, Path]]:
 
 @pytest.fixture
 def team(mounted: tuple[Cluster, Path, Path]) -> Team:
-    top = mounted[1] / f"team{len(os.listdir(mounted[1]))}-{os.urandom(4).hex()}"
+    return make_team(*mounted)
+
+
+def make_team(cluster: Cluster, one: Path, two: Path) -> Team:
+    top = one / f"team{os.urandom(4).hex()}"
     file = top / "own" / f"name-of-{top.name}"
     file.parent.mkdir(parents=True)
     file.write_text(SECRET)
     for path, uid, mode in ((file, ALICE.uid, 0o666), (file.parent, ALICE.uid, 0o777), (top, 0, 0o770)):
         os.chown(path, uid, TEAM)
         path.chmod(mode)
-    return Team(*mounted, top, file)
+    return Team(cluster, one, two, top, file)
 
 
 def setfacl(path: Path, *arguments: str) -> None:
@@ -283,3 +289,52 @@ def test_the_changelog_hides_what_happened_below_a_closed_directory(team: Team) 
     for user, sees_all in ((ALICE, False), (MEMBER, True)):
         history = keelfs_as(user, "watch", moved, "--history").stdout
         assert ("later" in history, team.file.name in history) == (True, sees_all)
+
+
+def test_a_dump_keeps_what_the_old_place_demanded(team: Team, home: Path) -> None:
+    ino = int(team.remove().name.split("-")[1])
+    team.top.chmod(0o777)
+    cluster, loaded = team.cluster, team.cluster.url_of(team.top.name)
+    cluster.keelfs("volume", "dump", team.one, home / "dump")
+    cluster.keelfs("volume", "load", home / "dump", loaded)
+    (entry,) = cluster.mount("loaded", url=loaded, traits=Trait.NONE).glob(f".trash/*/*/*-{team.file.name}")
+    assert int(entry.name.split("-")[1]) != ino
+    assert_readable(entry, MEMBER)
+    assert refusal_to(ALICE, entry.read_bytes) == errno.ENOENT
+
+
+def test_the_trash_of_the_first_release_is_protected_by_the_upgrade(home: Path) -> None:
+    (release := home / "release").mkdir()
+    unpack(FIRST, release)
+    with Cluster(home) as cluster:
+        new_server = cluster.server
+        cluster.nodes["n1"] = Program(new_server.arguments, new_server.log, env=running(release))
+        cluster.start("--trash-days", "1")
+        (old := home / "old").mkdir()
+        words = ["mount", cluster.url, old, "--cache-size", 0]
+        cluster.mounts["old"] = Program(words, home / "old.log", env=cluster.env | running(release))
+        cluster.mounts["old"].start()
+        new = cluster.mount("new", traits=Trait.NONE)
+        team = make_team(cluster, old, new)
+        (mine := old / "mine").write_text(SECRET)
+        os.chown(mine, ALICE.uid, -1)
+        mine.unlink()
+        entry = team.remove()
+        (kept,) = entry.parent.glob("*-mine")
+        on_old = old / entry.relative_to(new)
+        assert as_user(ALICE, on_old.read_text) == SECRET
+        cluster.kill("n1")
+        cluster.nodes["n1"] = new_server
+        new_server.start()
+        wait_for(lambda: as_user(ALICE, lambda: os.listdir(on_old.parent)) == [kept.name], "the old mount to reconnect")
+        for is_final in (False, True):
+            if is_final:
+                cluster.keelfs("cluster", "finalize", cluster.address)
+            assert_hidden(team, entry)
+            assert_readable(entry, MEMBER)
+            assert outcome(lambda: entry.write_text("forged")) == "EPERM"
+            assert [refusal_to(ALICE, act) for act in (on_old.read_text, on_old.touch)] == [errno.ENOENT, errno.EPERM]
+            assert_readable(on_old.with_name(kept.name), ALICE)
+        keelfs_as(MEMBER, "trash", "restore", new, team.file.relative_to(old))
+        assert team.file.read_text() == SECRET
+        cluster.keelfs("fsck", cluster.url)

@@ -218,6 +218,15 @@ async def test_an_unprivileged_caller_cannot_make_privileged_changes(meta: MetaC
     [name] = await meta.names(trash := f".trash/{hour}/1000")
     await refused(meta.ReadDir(trash, caller=BOB), errno.EACCES)
     await refused(meta.Rename(name, inode=await meta.inode(trash), new_path="g", caller=BOB), errno.EACCES)
+    for caller in (ALICE, None):
+        await refused(meta.SetXattr(f"{trash}/{name}", name="user.a", caller=caller), errno.EPERM)
+    await meta.MkDir("closed", mode="700")
+    await meta.Create("closed/f")
+    await meta.SetAttr("closed/f", uid=1000)
+    await meta.Unlink("closed/f")
+    [hidden] = [entry for entry in await meta.names(trash) if entry != name]
+    await refused(meta.Unlink(f"{trash}/{hidden}", caller=ALICE), errno.ENOENT)
+    await refused(meta.Rename(f"{trash}/{hidden}", new_path="g", caller=ALICE), errno.ENOENT)
 
 
 async def test_invalid_arguments_fail_the_call_but_keep_the_session(site: Site, meta: MetaCalls) -> None:
