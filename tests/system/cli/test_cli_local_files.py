@@ -32,7 +32,7 @@ def reachable(top: Path) -> Iterator[tuple[Path, int]]:
 @pytest.mark.parametrize("umask", [0o022, 0])
 def test_others_can_change_nothing_and_read_neither_logs_nor_names_nor_data(tmp_path: Path, umask: int) -> None:
     home, mount = tmp_path / "home", tmp_path / "mnt"
-    for directory in (home, mount, home / "cache", home / "state"):
+    for directory in (home, mount, home / "cache", home / "state", home / "site", home / "site/n1", home / "site/objects"):
         directory.mkdir(0o755)
     env = {name: value for name, value in os.environ.items() if not name.startswith(("KEELFS_", "XDG_STATE"))}
     env |= {"HOME": str(home), "KEELFS_CACHE_DIR": str(home / "cache"), "KEELFS_CACHE_FREE": "1%"}
@@ -42,9 +42,9 @@ def test_others_can_change_nothing_and_read_neither_logs_nor_names_nor_data(tmp_
         process = subprocess.run(command, env=env, umask=umask, capture_output=True, text=True, timeout=120, check=False)
         assert process.returncode == 0, process.stderr
 
-    keelfs("up", "-d", home / "new/site")
+    keelfs("up", "-d", home / "site")
     try:
-        url = f"keel://{(home / 'new/site/address').read_text().strip()}/main"
+        url = f"keel://{(home / 'site/address').read_text().strip()}/main"
         keelfs("mount", "-d", url, mount, "--state-dir", home / "state")
         try:
             (mount / _NAME).write_bytes(_DATA * 50_000)
@@ -61,7 +61,7 @@ def test_others_can_change_nothing_and_read_neither_logs_nor_names_nor_data(tmp_
         finally:
             keelfs("umount", mount)
     finally:
-        keelfs("down", home / "new/site")
+        keelfs("down", home / "site")
 
 
 def test_a_takeover_keeps_no_request_of_an_encrypted_volume_on_a_disk(tmp_path: Path) -> None:

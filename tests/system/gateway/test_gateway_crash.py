@@ -76,7 +76,7 @@ async def test_the_gateway_sends_link_and_rename_together_and_removes_old_staged
         (folder / name).touch()
     client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
     try:
-        tree, sent, change = tree_module.Tree(client), list[str](), client.meta.change
+        tree, sent, change = tree_module.Tree(client, (os.geteuid(), os.getegid())), list[str](), client.meta.change
         top = await tree.find(())
 
         def recording_change(request: pb.Request) -> Any:
@@ -112,7 +112,7 @@ async def test_a_move_across_a_junction_loses_no_concurrent_write(
 
     client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
     try:
-        tree = tree_module.Tree(client)
+        tree = tree_module.Tree(client, (os.geteuid(), os.getegid()))
         monkeypatch.setattr(tree, "move", AsyncMock(side_effect=FsError(errno.EXDEV)))
         monkeypatch.setattr(changes, after, step_and_write)
         with pytest.raises(FsError, match="has changed during the move"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ async def test_a_directory_key_survives_a_concurrent_put_or_delete_below_it(
         return result
 
     async with local_volume(tmp_path) as volume:
-        bucket, other = [Bucket(Tree(await volume.client()), b"bucket", ()) for _ in range(2)]
+        bucket, other = [Bucket(Tree(await volume.client(), (os.geteuid(), os.getegid())), b"bucket", ()) for _ in range(2)]
         step = getattr(bucket.tree, after)
         monkeypatch.setattr(bucket.tree, after, step_and_put)
         for key in (b"put/below", b"implicit/below"):

@@ -50,7 +50,7 @@ async def test_a_running_compaction_and_writer_switch_to_the_new_store_after_a_m
     run = compaction.Compaction.run
     monkeypatch.setattr(compaction.Compaction, "run", move_first)
     async with local_volume(tmp_path) as volume:
-        tree = Tree(await volume.client())
+        tree = Tree(await volume.client(), (os.geteuid(), os.getegid()))
         top = await tree.find(())
         await write_three_slices(b"before")
         await compaction.compact(compaction.Start(VolumeUrl.parse(volume.url), 0, b"/"), ConnectionSecurity(None, True))
@@ -78,7 +78,7 @@ async def stores_of(volume: LocalVolume) -> list[str]:
 @pytest.mark.full
 async def test_a_relocated_store_is_accepted_but_an_incomplete_copy_is_refused(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
-        tree = Tree(await volume.client())
+        tree = Tree(await volume.client(), (os.geteuid(), os.getegid()))
         await write(tree, b"first")
         shutil.copytree(tmp_path / "objects", tmp_path / "copy")
         await write(tree, b"second")
@@ -97,7 +97,7 @@ async def test_a_relocated_store_is_accepted_but_an_incomplete_copy_is_refused(t
 @pytest.mark.full
 async def test_a_move_started_with_a_wrong_address_can_be_corrected(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
-        tree = Tree(await volume.client())
+        tree = Tree(await volume.client(), (os.geteuid(), os.getegid()))
         await write(tree, b"first")
         (tmp_path / "objects").rename(tmp_path / "new")
         with pytest.raises(ClientError, match="continues to use both"):
