@@ -30,13 +30,14 @@ from typing import Final
 import uvloop
 
 from keelfs.base import descriptor_limit, pods
+from keelfs.base.addresses import hosts_of
 from keelfs.base.buffers import use_one_arena
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.events import wait_at_most
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
-from keelfs.base.resolver import is_same_address
+from keelfs.base.resolver import is_same_address, resolver
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import catalog, history, mirror
@@ -496,6 +497,8 @@ async def run_server(
     loop = asyncio.get_running_loop()
     server: Server | None = None
     try:
+        # This may take many seconds. So far, a signal simply ends the process.
+        await resolver.learn_async(hosts_of(config.listen, config.admin, config.peer_listen or ""))
         server = Server(config)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, server.request_stop)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import signal
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -52,8 +55,8 @@ async def nodes(tmp_path: Path, name_service: NameService) -> AsyncIterator[list
         members.append(node := Node(tmp_path, certs, f"n{number}"))
         host, ip = f"n{number}.lab.test", f"127.0.1.{number}"
         name_service.records[host] = [ip]
-        for path in (node.tls.cert, node.tls.key):
-            Path(path).unlink()
+        for suffix in ("crt", "key"):
+            (certs / f"{node.name}.{suffix}").unlink()
         make_node(certs, node.name, [host, ALL, ip])
         node.listen, node.admin, node.peer = (f"{host}:{port + step}" for step in range(3))
         node.harness = Harness(None, f"{ip}:{port}", f"{ip}:{port + 1}", node.tls.of(certs, "admin"))
@@ -192,6 +195,20 @@ async def test_a_node_is_found_at_the_new_address_of_its_name(nodes: list[Node],
         await let_pass_async(1.0, "until a command looks the name up again")
         assert (await asyncio.to_thread(command.members)).name == "n3"
     await until(lambda: leader.server._replicator.progress()["n3"].reachable)
+
+
+@pytest.mark.full
+def test_a_signal_ends_a_server_whose_own_name_has_no_answer_yet(tmp_path: Path) -> None:
+    script = """if True:
+        import os, pathlib, signal, socket, sys, threading
+        from keelfs.metaserver.config import ServerConfig
+        from keelfs.metaserver.server import serve
+        socket.getaddrinfo = lambda *_: (os.kill(os.getpid(), signal.SIGTERM), threading.Event().wait())
+        serve(ServerConfig(pathlib.Path(sys.argv[1]), "n1.lab.test:0", "n1.lab.test:0", insecure=True))
+    """
+    assert (
+        subprocess.run([sys.executable, "-c", script, tmp_path], timeout=DEADLINE_S, check=False).returncode == -signal.SIGTERM
+    )
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"a": 1}', '{"a.lab.test": [{}]}'])
