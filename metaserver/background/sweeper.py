@@ -193,8 +193,10 @@ class Sweeper:
         self._wake.set()
 
     def _open_inodes(self) -> tuple[Ino, ...] | None:
-        """The open inodes in trees that are being removed; None if too many files are open to check."""
-        if len(self._open_files) > HELD_MAX:
+        """The open inodes in trees that are being removed; None if too many are open to check, or if any may be open."""
+        files = self._open_files
+        presumed, directories = files.presumed(), files.unreported.directories
+        if len(files) + len(presumed) + len(directories) > HELD_MAX:
             return None
-        inodes = tree_removal.detached_among(self._txn, self._volume, self._open_files.inodes())
-        return None if inodes is None else tuple(map(Ino, inodes))
+        inodes = tree_removal.detached_among(self._txn, self._volume, {*files.inodes(), *presumed, *directories})
+        return None if inodes is None or any(ino in directories for ino in inodes) else tuple(map(Ino, inodes))

@@ -147,6 +147,7 @@ class LeaderState(ElectedState, WriteConditions):
     @property
     def observers(self) -> Observers:
         each_entry = [self.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe, self._binder.observe]
+        each_entry.append(self.tables.open_files.unreported.observe)
         if self.activity.is_on:
             each_entry.append(self.activity.directories.observe)
         return Observers(

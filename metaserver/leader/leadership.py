@@ -212,8 +212,8 @@ class Leadership:
             self._change(leading=True)
 
     def before_handover(self) -> asyncio.Future[None] | None:
-        """Log the changes that only this leader's memory has. Return a future for that, or None if there are none."""
-        return self.leader_state.leasing.held.hand_over() if isinstance(self.leader_state, LeaderState) else None
+        """Log what only this leader's memory has. Return a future for that, or None if there is nothing."""
+        return self.leader_state.leasing.hand_over() if isinstance(self.leader_state, LeaderState) else None
 
     def close(self) -> None:
         """End every stream and accept no new ones: the server is stopping."""

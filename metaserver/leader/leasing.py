@@ -8,10 +8,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import cache
 from typing import Final, TypeVar
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.core import keys, reads
 from keelfs.core.cluster import formats, succession
-from keelfs.core.entry import Item
+from keelfs.core.entry import Item, SetClaims
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
@@ -40,7 +41,9 @@ class Leasing:
     def __init__(self, resources: ServerResources, tables: LeaderTables, writes: Writes, stores: StoreWatch) -> None:
         self._txn = resources.store
         self._leases = leases = tables.leases
+        leases.on_revoked = tables.open_files.unreported.begin
         self._writes = writes
+        self._handover: asyncio.Future[None] | None = None
         self._stores = stores
         self._sessions = tables.sessions
         self._machines = Machines(resources.config.machine, resources.replicator, tables.sessions)
@@ -66,6 +69,7 @@ class Leasing:
     def start(self, tasks: LeaderTasks) -> None:
         tasks.every(LEASE_S / 25, "leases", self._check_leases)
         tasks.start("claims", self._maintain_claims)
+        tasks.start("blocking mounts", self._watch_blockers)
         tasks.start("lost changes", self.losses.run)
 
     async def before_close(self, session: LiveSession) -> None:
@@ -74,6 +78,32 @@ class Leasing:
             await asyncio.wait([logged])
         self._leases.settle_revoked(session.id)
         await self.losses.before_close(session)
+
+    def hand_over(self) -> asyncio.Future[None] | None:
+        """Prepare for another leader, and return a future that completes when that is done, or None if it is.
+
+        This logs the held changes, and releases the claims of the mounts on whose machines the next leader may be. If such a
+        machine failed just after the handover, nothing would show that they had lost nothing (invariant L14).
+        """
+        is_first = not self.held.is_leaving()
+        logged = self.held.hand_over()
+        may_lead = cache(self._machines.may_lead_next)
+        if is_first and (mounts := [one.id for one in self._sessions if one.has_leased and may_lead(one.machine)]):
+            # Under a recall, a lease gives no early replies again, even if the handover fails.
+            self._leases.wait([(number, EVERYTHING) for number in mounts if self._leases.count(number)])
+            self._handover = asyncio.ensure_future(self._release_claims(mounts, logged))
+        return logged if self._handover is None or self._handover.done() else self._handover
+
+    async def _release_claims(self, sessions: Sequence[int], logged: asyncio.Future[None] | None) -> None:
+        """Do not wait for the answers to the recalls. Each change that has returned is in the log, as after a revocation."""
+        if logged is not None:
+            await asyncio.wait([logged])
+        for number in sessions:
+            for directory in () if self._leases.may_use_leases(number) else self._leases.directories_of(number):
+                self._leases.claims.release(number, directory)
+        self._remove_claims()
+        with contextlib.suppress(ReplicationError):
+            await self._writes.call(SetClaims(sessions[0], (), ()))  # this changes nothing, and follows the removals
 
     def drop_session(self, session: LiveSession) -> None:
         self.admission.drop_session(session.id)
@@ -138,12 +168,22 @@ class Leasing:
         self.recall_forbidden()
 
     async def _maintain_claims(self) -> None:
+        """Delete unneeded claims. Settled ones do not wait, because their mount may depend on this node's machine."""
+        settled = self._leases.claims.settled
+        while True:
+            await wait_at_most(settled, CLAIMS_INTERVAL_S)
+            settled.clear()
+            self._remove_claims()
+
+    def _remove_claims(self) -> None:
+        for removal in self._leases.claims.take_removals():
+            if (session := self._sessions.get(removal.session)) is not None:
+                # If this fails, the claims end with the session, or under the next leader.
+                self._writes.submit(Item(0, 0, 0, removal), None, lambda _: None, session.volume)
+
+    async def _watch_blockers(self) -> None:
         while True:
             await asyncio.sleep(CLAIMS_INTERVAL_S)
-            for removal in self._leases.claims.take_removals():
-                if (session := self._sessions.get(removal.session)) is not None:
-                    # If this fails, the claims end with the session, or under the next leader.
-                    self._writes.submit(Item(0, 0, 0, removal), None, lambda _: None, session.volume)
             with contextlib.suppress(ReplicationError):
                 await self._evict_blockers()
 
@@ -173,7 +213,9 @@ class Leasing:
 
     def _may_grant(self, volume: int, number: int) -> bool:
         session = self._sessions.get(number)
-        return session is not None and self._may_lease(volume, number) and self._machines.is_safe(session.machine)
+        if session is None or self.held.is_leaving(volume):
+            return False
+        return self._may_lease(volume, number) and self._machines.is_safe(session.machine)
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether the leader will accept every change in the volume, so that a mount may safely report success locally."""

@@ -9,6 +9,7 @@ Each claim in the state (core/lock/claims.py) is one of three kinds:
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
@@ -51,6 +52,7 @@ class Claims:
         # distinguish unneeded claims from needed ones.
         self._sessions: dict[int, dict[int, set[int]]] = {}
         self._unneeded: dict[int, set[int]] = {}  # directories by session
+        self.settled: Final = asyncio.Event()  # set by each `settle` that releases claims
 
     # --- unsettled claims ---
 
@@ -74,6 +76,7 @@ class Claims:
                 del sessions[directory]
         if not sessions:
             del self._sessions[claimant.volume]
+        self.settled.set()
         # Resume last. The waiters check the claims again, and must not find this session among them.
         for _, resume in chain.from_iterable(claimant.waiting.values()):
             resume()

@@ -77,6 +77,7 @@ class _Journal:
     expected: int = 0  # the mount's own requests for the changes up to this number are in the log
     logging: int = 0  # how many the leader has submitted itself, and has no result for
     logged: asyncio.Future[None] | None = None  # exists from then on, and completes with the last result
+    is_overdue: bool = False  # it is logged because its batches have not come
     loss: str = ""  # why the first of them that was not applied has failed
 
 
@@ -130,7 +131,7 @@ class HeldChanges:
         session = journal.session
         if stream is not journal.stream or stream.ending is not None or session.closing:
             return False
-        if (leaving := self._leaving_until_s) and now_s < max(leaving.get(key, -math.inf) for key in (_ALL, session.volume)):
+        if self._leaving_until_s and self.is_leaving(session.volume):
             return False
         # An overdue change means that the log is stuck. This node may have lost its majority, and with it its office.
         is_overdue = journal.logged is not None or (bool(journal.changes) and now_s > journal.changes[0].arrived_s + HOLD_S)
@@ -216,6 +217,7 @@ class HeldChanges:
         for number, journal in list(self._journals.items()):
             oldest = next((change for change in journal.changes if change.number > journal.expected), None)
             if oldest is not None and oldest.arrived_s <= horizon_s:
+                journal.is_overdue = True
                 self.logged(number)
 
     def logged(self, session: int) -> asyncio.Future[None] | None:
@@ -234,6 +236,10 @@ class HeldChanges:
         sessions = [number for number, journal in self._journals.items() if volume in (_ALL, journal.session.volume)]
         waiting = list(filter(None, map(self.logged, sessions)))
         return asyncio.ensure_future(_all_of(waiting)) if waiting else None
+
+    def is_leaving(self, volume: int = _ALL) -> bool:
+        """Whether `hand_over` has paused the volume's early replies."""
+        return self._clock() < max(self._leaving_until_s.get(key, -math.inf) for key in (_ALL, volume))
 
     def log_for_mount(self, stream: Stream, request_id: int, ending_of: Callable[[ReplicationError], Ending]) -> None:
         """Answer LogHeld, once no change of the session can take effect any more without its mount sending it."""
@@ -307,6 +313,7 @@ class HeldChanges:
             self._table.revoke_incomplete(session.id)
         elif session.stream is not None:
             session.stream.frame.logged = applied
+            session.stream.frame.overdue |= journal.is_overdue
             session.stream.wake()
         assert journal.logged is not None
         journal.logged.set_result(None)

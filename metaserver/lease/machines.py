@@ -22,6 +22,13 @@ class Machines:
     cluster: ClusterControl
     sessions: Sessions
 
+    def may_lead_next(self, machine: int | None) -> bool:
+        """Whether this is the machine of another voter, and not the leader's."""
+        voters = self.cluster.membership.voters
+        return machine != self.own and any(
+            peer.machine == machine for name, peer in self.cluster.progress().items() if name in voters
+        )
+
     def is_safe(self, machine: int | None) -> bool:
         """Whether a mount on this machine may hold exclusive leases now."""
         if not machine or not self.own:

@@ -126,6 +126,8 @@ class LeaseTable:
         self.headroom = HeadroomKeeper(txn)
         self.rotations = Rotations()
         self.get = self._leases.get
+        #: Called with a session and the directories whose leases it loses, before any waiting request goes on.
+        self.on_revoked: Callable[[int, Iterable[int]], None] = lambda session, directories: None
         self.recalled = 0
         self.slowest = SlowRecall(0.0, "")
 
@@ -502,7 +504,8 @@ class LeaseTable:
             # Mark the session late and unsettle its claims before dropping the leases. Dropping them resumes the waiting
             # changes, which would otherwise overtake the mount's unsent ones (invariant L10).
             self._late.add(session_id)
-            self.claims.unsettle(session_id, session.volume, [ino for ino in revoked if self._leases[ino].is_sent])
+            self.claims.unsettle(session_id, session.volume, used := [ino for ino in revoked if self._leases[ino].is_sent])
+            self.on_revoked(session_id, used)
         if target == EVERYTHING:
             self._drop_all(session_id)
         else:

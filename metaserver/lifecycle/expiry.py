@@ -127,7 +127,8 @@ class Expirer:
         while recalls := self.leases.grace(volume):
             await self.leases.await_recalls(recalls)
         await self.leases.await_recalls(self.leases.conflicting_recalls(0, directories))
-        return not self.leases.claims.blocker(volume, directories)
+        is_unreported = any(ino in self.open_files.unreported.directories for ino in directories)
+        return not (is_unreported or self.leases.claims.blocker(volume, directories))
 
     async def _inspect(self, due: DueEntry, pending: PendingRemoval) -> set[int] | SkipReason:
         """Walk a unit again, and add its inodes to `pending`. Return the inodes, or the reason why the unit must be kept."""

@@ -92,9 +92,10 @@ class MoveChecks:
         return self._units_in_use[due_unit]
 
     def _may_be_open(self, entry: WalkedEntry) -> bool:
-        if self.users.leases.claims.blocker(entry.inode.volume, (entry.directory.inode.ino,)):
+        files, directory = self.users.open_files, entry.directory.inode.ino
+        if directory in files.unreported.directories or self.users.leases.claims.blocker(entry.inode.volume, (directory,)):
             return True
-        return any(self.users.open_files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
+        return any(files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
 
     def _is_still_due(self, file: DueFile, cutoffs: Cutoffs) -> bool:
         """Whether the file passes the checks of a removal, and has not been changed or read since the pass."""

@@ -311,5 +311,6 @@ class ProxiedSession:
         stream.frame.renewed |= frame.renewed
         stream.frame.held, stream.frame.logged = max(stream.frame.held, frame.held), max(stream.frame.logged, frame.logged)
         stream.frame.declined |= frame.declined
+        stream.frame.overdue |= frame.overdue
         stream.wake()
         stream.lane.release(freed_bytes, len(frame.responses))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
 from itertools import chain, count
 from typing import Final
@@ -21,6 +21,7 @@ from keelfs.base.bounded import Recent
 from keelfs.core.entry import Op
 from keelfs.core.errors import FsError
 from keelfs.core.machine import OPS
+from keelfs.metaserver.session.unreported_opens import UnreportedOpens
 from keelfs.protos.session_limits import HELD_MAX
 
 #: The lower limit per session that applies while its identity is at its limit.
@@ -54,6 +55,7 @@ class OpenFiles:
         #: directory share these sets of sessions.
         self._presumed: dict[int, dict[int, Container[int]]] = {}
         self._numbers = count()
+        self.unreported: Final = UnreportedOpens(self.presume)
         # Session -> the serial number drawn at its last attach. Presumptions with lower numbers predate that attach.
         self._attached: dict[int, int] = {}
 
@@ -91,6 +93,10 @@ class OpenFiles:
     def inodes(self) -> Iterable[int]:
         """Every inode that is held open."""
         return chain(self._openers, *[inodes for _, inodes in self._stale])
+
+    def presumed(self) -> Collection[int]:
+        """Every inode that is presumed open."""
+        return self._presumed
 
     def count_of_inode(self, ino: int) -> int:
         opener = self._openers.get(ino)
@@ -179,12 +185,14 @@ class OpenFiles:
     def confirm(self, session: int) -> None:
         """Release the inodes that a session's last attach has not listed, once the client uses that stream."""
         self._newly_listed.pop(session, None)
+        self.unreported.end(session)
         if unlisted := self._unlisted.pop(session, None):
             self._by_session[session] -= unlisted
             self._changed(session, unlisted)
 
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
+        self.unreported.end(session)
         self._attached.pop(session, None)
         self._unlisted.pop(session, None)
         self._newly_listed.pop(session, None)

@@ -397,8 +397,11 @@ class Journal:
         self.early.replied(frame.held)
         if frame.logged:
             self._logged = max(self._logged, frame.logged)
-            # Do not wait for the store, nor send data that the service would refuse.
-            if any(change.answer is None and change.version <= frame.logged for change in self._queue):
+            unsent = [change for change in self._queue if change.answer is None and change.version <= frame.logged]
+            awaited = next((change.pack for change in unsent if change.pack and not change.pack.ready), None)
+            if frame.overdue and awaited is not None and self.packer is not None:
+                self.packer.overdue(awaited)
+            if unsent:  # do not wait for the store, nor send data that the service would refuse
                 self._stop()
                 self._replay_if_due()
         if frame.declined:

@@ -37,8 +37,6 @@ from keelfs.protos import meta_pb2 as pb
 
 #: How long a pack accepts more files. Its upload must end before the leader stops holding the commits, after a second.
 OPEN_S: Final = 0.25
-#: An upload that has taken less than this is not the reason why the leader has logged its commits, as before a handover.
-SLOW_S: Final = 0.25
 #: A larger file is stored before its `close` returns, because its data would have to travel to the leader as well.
 FILE_BYTES_MAX: Final = 64 << 10
 #: The timeout of an upload is UPLOAD_S. Once another mount waits for the upload, RECALLED_S applies, which is well within a
@@ -75,8 +73,6 @@ class FilePack:
     members: set[int] = field(default_factory=set)
     has_lost_member: bool = False
     ready: bool = False
-    upload_began_s: float = math.inf
-    upload_ended_s: float = math.inf
     commits: list[pb.CommitSlices] = field(default_factory=list)
     parts: list[bytes] = field(default_factory=list)
     timers: list[Timer] = field(default_factory=list)
@@ -195,7 +191,6 @@ class Packer:
         pack, self.filling = self.filling, None
         if pack is not None:
             pack.timers.pop().cancel()
-            pack.upload_began_s = self._clock.time()
             self._uploading.add(pack)
             self._spill_after(pack, UPLOAD_S)
             self._uploader.run_in_background(self._upload(pack, b"".join(pack.parts)))
@@ -225,13 +220,15 @@ class Packer:
             self._finish(pack)
         self.filling = self._next_slice = None
 
+    def overdue(self, pack: FilePack) -> None:
+        """Handle the leader's news that a commit of the pack is overdue. That is the store's fault if the upload has begun."""
+        if pack in self._uploading:
+            self._pause(pack, "the leader has stopped waiting for the upload")
+
     def spilled_by_leader(self, pack: FilePack) -> None:
         """Handle a pack of which the leader has logged a commit with its data."""
         if pack is self.filling:
             self.filling = None
-        is_slow = min(self._clock.time(), pack.upload_ended_s) - pack.upload_began_s >= SLOW_S
-        if is_slow and not (pack.ready and self.is_paused):
-            self._pause(pack, "the leader has stopped waiting for the upload")
         if not pack.ready:
             self._finish(pack)
 
@@ -250,8 +247,7 @@ class Packer:
         except FsError as error:
             self._spill(pack, str(error))
             return
-        pack.upload_ended_s = self._clock.time()
-        self._resize_window(unstored_bytes, pack.upload_ended_s - began_s)
+        self._resize_window(unstored_bytes, self._clock.time() - began_s)
         if pack.ready:  # the pack has spilled or was abandoned during the upload, so no commit will refer to the object
             await self._uploader.discard(pack.slice, pack.size)
             return

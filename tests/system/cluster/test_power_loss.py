@@ -122,6 +122,21 @@ def test_closed_files_survive_a_machine_with_their_mount_and_the_leader(site):
     cluster.healthy()
 
 
+def test_nobody_waits_for_a_mount_whose_machine_dies_just_after_its_node_has_become_the_leader(site):
+    cluster, _, survivor = site
+    follower = next(name for name in cluster.nodes if name != cluster.leader())
+    name, top = new_mount(cluster, machine=follower)
+    parts = write_parts(directory := leased_directory(cluster, top), range(40), 30_000)
+    cluster.keelfs("cluster", "transfer", cluster.address, "--to", follower)
+    cluster.kill(follower)
+    cluster.kill_mount(name)
+    (survivor / directory.name / "_SUCCESS").touch()
+    (survivor / directory.name).rename(published := survivor / f"{directory.name}.done")
+    assert files_in(published) == parts | {"_SUCCESS": b""}
+    cluster.nodes[follower].start()
+    cluster.healthy()
+
+
 def test_closed_files_survive_the_leader(site):
     cluster, _, survivor = site
     name, top = new_mount(cluster)

@@ -13,14 +13,16 @@ from keelfs.base.process_ids import machine_number
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.cluster import formats
+from keelfs.core.lock import claims
 from keelfs.metaserver.lease import held_changes
+from keelfs.metaserver.lease.machines import Machines
 from keelfs.metaserver.session import open_files
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver import fake_cluster
-from tests.unit.metaserver.leased_scene import Mount, mount
+from tests.unit.metaserver.leased_scene import Mount, lose_with_leader, mount
 from tests.unit.metaserver.raft_nodes import grown_cluster
 
 FAR = 77  # a machine without a server
@@ -29,11 +31,12 @@ FAR = 77  # a machine without a server
 class Holder(Mount):
     """A mount that sends changes for early replies, but no batches."""
 
-    held = logged = declined = last = 0
+    held = logged = declined = overdue = last = 0
 
     def frame(self, frame):
         self.held, self.logged = max(self.held, frame.held), max(self.logged, frame.logged)
         self.declined += frame.declined
+        self.overdue += frame.overdue
         super().frame(frame)
 
     async def lease(self, name=b"d"):
@@ -103,6 +106,7 @@ async def test_the_leader_logs_an_overdue_change_and_the_mount_cannot_repeat_it(
     assert await holder.is_held(create, unlink, holder.creation(b"g"))
     monkeypatch.setattr(held_changes, "HOLD_S", 0)
     await holder.until(lambda: holder.logged == 3)
+    assert holder.overdue
     assert await holder.write_back(create) == errno.EALREADY
     assert (logged_names(harness, holder), held_bytes(harness)) == ([b"g"], 0)
 
@@ -151,6 +155,47 @@ async def test_held_changes_are_logged_before_the_leadership_is_transferred(tmp_
             await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest(name=second.name))
         await until(lambda: second.leads)
         assert logged_names(second.harness, holder) == [b"f"]
+
+
+@pytest.mark.full
+async def test_a_mount_on_the_next_leaders_machine_has_no_claims_after_a_handover(tmp_path):
+    """Regression: if that machine then failed, others waited for the session's end, and a loss was reported."""
+    async with grown_cluster(tmp_path, machines=(1, 2, 3)) as (first, second, _):
+        await until(lambda: not first.server.leader_state.leases.any_grace())
+        near, far = await holder_at(first.harness, machine=2), await holder_at(first.harness, b"far", machine=FAR)
+        near.frozen = True
+        assert await near.is_held(near.creation(b"f"))
+        async with first.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest(name=second.name))
+        await until(lambda: second.leads)
+        assert logged_names(second.harness, near) == [b"f"]
+        assert second.server.leader_state.leases.claims.sessions() == [far.attached.session]
+
+
+async def test_a_lease_that_has_lost_its_claim_to_a_failed_handover_gives_no_early_reply(harness, monkeypatch):
+    monkeypatch.setattr(Machines, "may_lead_next", lambda *_: True)
+    holder, leasing = await holder_at(harness), harness.server.leader_state.leasing
+    holder.frozen = True
+    assert await holder.is_held(holder.creation(b"f"))
+    await leasing.hand_over()
+    assert logged_names(harness, holder) == [b"f"]
+    assert not list(claims.of_session(harness.server.store, holder.attached.session))
+    assert leasing.hand_over() is None  # or an unfit leader could never resign
+    leasing.held._leaving_until_s.clear()
+    assert not await holder.is_held(holder.creation(b"g"))
+
+
+async def test_a_leader_that_hands_over_grants_no_lease(harness):
+    assert harness.server.leader_state.leasing.hand_over() is None
+    assert not (await (await mount(harness)).mkdir(b"d"))[1]
+
+
+async def test_a_new_leader_deletes_the_claims_of_a_mount_as_soon_as_it_has_written_back(harness, monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.leader.leasing.CLAIMS_INTERVAL_S", 3600)
+    holder = await holder_at(harness)
+    await lose_with_leader(harness, holder)
+    await mount(harness, session=holder.attached.session, secret=holder.attached.secret)
+    await until(lambda: not list(claims.of_session(harness.server.store, holder.attached.session)))
 
 
 async def test_a_leader_whose_log_is_stuck_stops_giving_early_replies(tmp_path, monkeypatch):

@@ -406,6 +406,23 @@ async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: 
         assert not len(harness.server.leader_state.leases)
 
 
+@pytest.mark.parametrize("lists_it", [False, True])
+async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_back(
+    short_lease: None, held: Scene, lists_it: bool
+) -> None:
+    open_files, attached = held.harness.server.leader_state.tables.open_files, held.holder.attached
+    await held.holder.send(pb.ClientFrame(released=[held.below]))
+    await until(lambda: not open_files.held(held.below))
+    await held.holder.close()
+    assert not (await held.rival.unlink(b"a file", held.leased)).errno
+    assert open_files.held(held.below)
+    resumed = await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below] * lists_it)
+    await resumed.lookup(b"file")
+    assert open_files.held(held.below) == lists_it
+    await resumed.send(pb.ClientFrame(released=[held.below]))
+    await until(lambda: not open_files.held(held.below))
+
+
 async def test_a_file_that_a_claimant_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
     open_files, attached = held.harness.server.leader_state.tables.open_files, held.holder.attached
     await held.holder.send(pb.ClientFrame(released=[held.below]))

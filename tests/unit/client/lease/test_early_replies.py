@@ -200,7 +200,6 @@ async def test_larger_files_share_an_entry_of_the_log(both, monkeypatch):
 
 async def test_files_survive_a_store_that_hangs_and_their_pack_leaves_no_object(both, monkeypatch):
     objects, packs = set(both.store.objects), both.one.meta.router.journal.packer
-    monkeypatch.setattr(packer, "SLOW_S", 0)
     both.store.open.clear()
     for n in range(5):
         await both.one.write(f"d/{n}", SMALL[n:])
@@ -218,11 +217,21 @@ async def test_files_survive_a_store_that_hangs_and_their_pack_leaves_no_object(
     assert await both.two.read("d/later") == SMALL
 
 
-async def test_a_handover_does_not_make_the_mount_blame_the_store(both):
+@pytest.mark.parametrize("cause", ["handover", "handover during an upload", "overdue before the upload"])
+async def test_the_mount_blames_the_store_only_for_an_overdue_upload(both, monkeypatch, cause):
+    journal = both.one.meta.router.journal
+    both.store.open.clear()
     await both.one.write("d/f", SMALL)
-    await both.harness.server.leader_state.leasing.held.hand_over()
-    await until(lambda: not len(both.one.meta.router.journal))
-    assert not both.one.meta.router.journal.packer.is_paused
+    if cause == "handover during an upload":
+        journal.packer.close_pack()
+        monkeypatch.setattr(journal.packer._clock, "time", lambda now=journal.packer._clock.time: now() + 60)
+    if cause.startswith("handover"):
+        await both.harness.server.leader_state.leasing.held.hand_over()
+    else:
+        monkeypatch.setattr(held_changes, "HOLD_S", 0)
+    await until(lambda: not len(journal))
+    both.store.open.set()
+    assert not journal.packer.is_paused
     assert await both.two.read("d/f") == SMALL
 
 
