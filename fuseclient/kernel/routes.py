@@ -31,6 +31,7 @@ from keelfs.client.operations import (
     FATTR_MODE,
     FATTR_SIZE,
     OPEN_KILL_PRIV,
+    WRITE_MAPPED,
     AttrChanges,
     Caller,
     DirItem,
@@ -494,7 +495,7 @@ async def _open_program(ctx: RouteContext, ino: int, opening: Opened | Awaitable
 
 
 def _read(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags)
+    return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags, caller.pid)
 
 
 def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
@@ -503,7 +504,8 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
-        written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
+        flags = r.mode | WRITE_MAPPED if r.write_flags & p.WRITE_CACHE else r.mode
+        written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, flags, caller.pid)
     if r.mode & os.O_APPEND and (ino in ctx.notifier.ends.old_sizes or not isinstance(written, int)):
         return ctx.resets.finish_append(ino, r.offset, written)
     return written
@@ -754,10 +756,6 @@ def _written(ctx: RouteContext, unique: int, ino: int, r: codec.Write, size: int
     # The kernel may truncate the file after a short direct write, as after a failed one (truncations.py).
     if size < r.size:
         ctx.note_failure(ino, r)
-    if size < r.size and r.write_flags & p.WRITE_CACHE:
-        # These are pages of a mapping. The kernel marks them as clean whatever size is returned, and msync(2) reports only
-        # errors. So a short count would lose data silently.
-        return replies.error(unique, errno.EDQUOT)
     if not r.write_flags & p.WRITE_CACHE:
         ctx.operations.io.note_extended(ino, r.offset + size)
     return replies.written(unique, size)

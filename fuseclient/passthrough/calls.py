@@ -59,10 +59,10 @@ class PassthroughCalls(OperationsWrapper):
         return opened._replace(backing=backing, keep_cache=False, direct_io=not reads_copy)
 
     def read(
-        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
-        return self._inner.io.read(ino, fh, offset, size, flags)
+        return self._inner.io.read(ino, fh, offset, size, flags, pid)
 
     def release(self, ino: int, fh: int) -> None:
         self._handles.remove(ino, fh)

@@ -23,6 +23,8 @@ from keelfs.client.attr import Attr
 OPEN_KILL_PRIV: Final = 1 << 31
 #: In the flags of a write: the driver cannot tell it from the write-back of a mapping.
 WRITE_MAY_BE_MAPPED: Final = 1 << 30
+#: In the flags of a write: it is the write-back of a mapping, so no program is waiting for its result.
+WRITE_MAPPED: Final = 1 << 28
 
 
 #: Inode flags, with the values of ioctl_iflags(2).
@@ -254,17 +256,20 @@ class IoOperations(Protocol):
 
     def open(self, ino: int, flags: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
     def read(
-        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
-        """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them."""
+        """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them.
+
+        `pid` is the reading thread, or 0.
+        """
 
     def write(
         self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool, flags: int | None = None, pid: int = 0
     ) -> int | Awaitable[int]:
         """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything.
 
-        `flags` are those of this write: O_APPEND, O_DSYNC, WRITE_MAY_BE_MAPPED, and O_DIRECT if it bypasses the page cache.
-        Without them, the flags of the open count. `pid` is the writing thread, or 0.
+        `flags` are those of this write: O_APPEND, O_DSYNC, WRITE_MAPPED, WRITE_MAY_BE_MAPPED, and O_DIRECT if it bypasses the
+        page cache. Without them, the flags of the open count. `pid` is the writing thread, or 0.
         """
 
     def size_for_writers(self, ino: int) -> int | None:

@@ -102,6 +102,10 @@ class Authority:
         """Reserve quota for a session, as Reservations.reserve does. By default, none."""
         return 0, 0
 
+    def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
+        """Return how far mappings may overdraw, as Overdrafts.left_for_mappings does. By default, not at all."""
+        return 0
+
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         """Take back reserved quota, as Reservations.give_back does. By default, do nothing."""
 
@@ -487,7 +491,8 @@ def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, request
     _require_writable(query, message.ino)
     inode = _require_own(session, reads.getattr(query.txn, message.ino))
     pool, granted = query.authority.reserve(session, inode, message)
-    stream.frame.responses.add(id=request.id, pool=pool, granted_bytes=granted)
+    left = query.authority.left_for_mappings(session, inode) if pool and not (message.needed or granted) else 0
+    stream.frame.responses.add(id=request.id, pool=pool, granted_bytes=granted, overdraft_bytes=left)
 
 
 def _return_quota(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:

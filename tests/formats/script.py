@@ -123,6 +123,9 @@ def _quotas(log: Recorder, mount: Session) -> None:
     log.serve(ops.SetVolume(mount.volume, json.dumps({"capacity_bytes": 1 << 40, "capacity_inodes": 10**6})))
     for kind, number in ((ops.QUOTA_DIRECTORY, mount.mkdir(b"limited")), (ops.QUOTA_USER, 1001), (ops.QUOTA_GROUP, 2001)):
         log.serve(ops.SetQuota(mount.volume, kind, number, LIMITS))
+    full = mount.mkdir(b"overdrawn")
+    log.serve(ops.SetQuota(mount.volume, ops.QUOTA_DIRECTORY, full, Limits(4096)))
+    mount.write(mount.create(b"accepted", full), 9000, accepted=True)
 
 
 def _names(log: Recorder, mount: Session) -> None:

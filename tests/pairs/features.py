@@ -11,6 +11,7 @@ import errno
 import fcntl
 import itertools
 import json
+import mmap
 import os
 import shutil
 import stat
@@ -231,6 +232,29 @@ def directory_quota(place: Place) -> Check:
     def check(place: Place) -> None:
         assert_quota_refuses_growth(place, place.here / "too large")
         (place.here / "too large").unlink()
+
+    return check
+
+
+def overdrawn_quota(place: Place) -> Check:
+    """Data is stored although it exceeds a quota: that of a mapping, and what was buffered before the limit was set."""
+    folder, contents = place.here / "overdrawn", os.urandom(25 * 4096)
+    folder.mkdir()
+    with (folder / "buffered").open("wb", buffering=0) as buffered, (folder / "mapped").open("w+b", buffering=0) as mapped:
+        buffered.write(contents)
+        place.stage.run("quota", "set", folder, "--bytes", "8KiB")
+        mapped.truncate(len(contents))
+        with mmap.mmap(mapped.fileno(), 0) as pages:
+            assert not any(pages[::4096])
+            pages[:] = contents
+            pages.flush()
+    with (folder / "mapped").open("ab", buffering=0) as file, pytest.raises(OSError, match="quota"):
+        file.write(b"x")
+    place.stage.run("quota", "unset", folder)
+
+    def check(place: Place) -> None:
+        assert (place.there / "overdrawn/buffered").read_bytes() == contents
+        assert (place.there / "overdrawn/mapped").read_bytes() == contents
 
     return check
 
@@ -1065,6 +1089,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     permanent_rmr,
     directory_quota,
     user_quota,
+    overdrawn_quota,
     exact_quota,
     s3_gateway,  # the features from here on need no lease
     access_list_through_pyfuse3,

@@ -268,6 +268,8 @@ class Attributes:
         valid = change.valid
         if valid & FATTR_SIZE:
             return self._io.resize(file, change, fh)
+        if file.dirty and self._cache.reservation.limited and _changes_owner(file, change):
+            return self._after_commit(file, request)  # the new owner's quota must be checked against the whole file
         if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.clears_set_id)):
             return self._send_change(request)
         if _commit_can_carry(file, change, caller):
@@ -509,6 +511,11 @@ def _needs_owner(valid: int) -> bool:
     """Return whether only the owner may make a change. Write permission is enough to truncate, or to set both times to now."""
     sets_time = valid & (FATTR_ATIME | FATTR_MTIME | _BOTH_NOW) and valid & _BOTH_NOW != _BOTH_NOW
     return not valid & FATTR_SIZE and bool(sets_time or valid & (FATTR_MODE | FATTR_UID | FATTR_GID))
+
+
+def _changes_owner(file: OpenFile, change: pb.SetAttr) -> bool:
+    fields, valid = file.attr.fields, change.valid
+    return bool((valid & FATTR_UID and change.uid != fields.uid) or (valid & FATTR_GID and change.gid != fields.gid))
 
 
 def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:

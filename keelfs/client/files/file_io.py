@@ -10,6 +10,8 @@
   before the append is answered, which is when readers could first reach them.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
+- The pages of a mapping arrive after the program has written them, so they are accepted even if a quota is full. From then on,
+  a page fault in a hole fails, and the program gets SIGBUS as on a full tmpfs. read(2) never fails for a quota.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, is_named, mode_of, nlink_of, size_of
 from keelfs.client.data.append_call import STALLED_S, Appender
 from keelfs.client.data.writer import RELIEFS_MAX
+from keelfs.client.files import page_faults
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
@@ -50,6 +53,7 @@ from keelfs.client.operations import (
     IMMUTABLE_FL,
     OPEN_KILL_PRIV,
     SYNC_FL,
+    WRITE_MAPPED,
     WRITE_MAY_BE_MAPPED,
     Caller,
     Opened,
@@ -365,8 +369,10 @@ class FileIo:
     # reading
 
     def read(
-        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        if self._reservation.overdrafts and pid and fh & os.O_ACCMODE == os.O_RDWR:
+            return self._read_unless_overdrawn(ino, fh, offset, size, flags, pid)
         file = self._files.get(ino)
         if file is None or file.stale or not file.is_read:
             return self._read(ino, fh, offset, size, flags)
@@ -388,6 +394,20 @@ class FileIo:
             if contents is not None:
                 return (contents,)
         return file.read(offset, size)
+
+    async def _read_unless_overdrawn(
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None, pid: int
+    ) -> Sequence[Buffer]:
+        """Read, but refuse a page fault that would let a mapping overdraw a quota further.
+
+        If that READ only reads ahead, the kernel repeats it for the one page that it needs.
+        """
+        pieces = await self._read(ino, fh, offset, size, flags)
+        file = self._files.get(ino)
+        has_holes = file is not None and (length := min(size, file.size - offset)) > 0 and file.data.growth(offset, length)
+        if has_holes and await page_faults.is_in_writable_mapping(pid, ino) and await self._reservation.is_overdrawn(ino):
+            raise FsError(errno.EDQUOT, "a mapping has exceeded the quota")
+        return pieces
 
     def _count_read(self, file: OpenFile, fh: int, flags: int | None) -> None:
         """Update the access time, unless the descriptor has O_NOATIME. Without `flags`, those of its open count."""
@@ -550,12 +570,21 @@ class FileIo:
         if file.data.needs_flush_before(file.data.append_at if append else offset, count, append):
             await file.store()
         if self._reservation.limited and count:
-            # Without FOPEN_DIRECT_IO, the kernel turns a short direct write into EIO (fuse_get_res_by_io).
-            may_be_short = not flags & os.O_DIRECT or bool(handle.flags & DIRECT_IO)
-            place = file.data.append_at if append else offset
-            count = await self._reservation.reserve_for(file, place, count, may_be_short=may_be_short)
+            count = await self._reserve(handle, file.data.append_at if append else offset, count, flags)
         self._handles.require_unfenced(fh)  # the session may have ended while the write waited
         return count, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
+
+    async def _reserve(self, handle: Handle, offset: int, count: int, flags: int) -> int:
+        """Decide the quota of a write, and return how many bytes may be written. Raises FsError if none may."""
+        file = handle.file
+        if not (flags & WRITE_MAPPED or (flags & WRITE_MAY_BE_MAPPED and _looks_mapped(file, offset, count))):
+            # Without FOPEN_DIRECT_IO, the kernel turns a short direct write into EIO (fuse_get_res_by_io).
+            may_be_short = not flags & os.O_DIRECT or bool(handle.flags & DIRECT_IO)
+            return await self._reservation.reserve_for(file, offset, count, may_be_short=may_be_short)
+        if await self._reservation.accept_mapped(file, offset, count) and self._cache.kernel is not None:
+            # Cached pages of holes could be written without a READ, which is the only request that can stop the program.
+            self._cache.kernel.invalidate_inode(file.ino, data=True)
+        return count
 
     async def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> int:
         """Complete a write whose data the previous worker had already accepted before a takeover."""
@@ -794,6 +823,12 @@ async def _wait_for_whole_append(file: OpenFile) -> None:
         if barrier is None:
             return
         await asyncio.wait([barrier], timeout=STALLED_S / _BARRIERS_MAX)
+
+
+def _looks_mapped(file: OpenFile, offset: int, length: int) -> bool:
+    """Return whether a write could be the write-back of a mapping: whole pages inside a file from which the kernel has read."""
+    end = offset + length
+    return file.has_pages and not offset % PAGE_BYTES and (end == file.size or (end < file.size and not end % PAGE_BYTES))
 
 
 def _is_at_end(file: OpenFile, offset: int) -> bool:

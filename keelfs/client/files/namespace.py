@@ -251,10 +251,13 @@ class Namespace:
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
         await self.trash.require_changeable(ino, caller)
+        file = self._files.get(ino)
+        if file is not None and file.dirty and self._cache.reservation.limited:
+            async with file.exclusive:  # the quotas of the new name must be checked against the whole file
+                await file.store()
         link = pb.Link(ino=ino, parent=parent, name=name, cred=cred_of(caller))
         attr, _ = await self.make(pb.Request(link=link), parent, name)
-        file = self._files.get(ino)
-        if file is not None:
+        if (file := self._files.get(ino)) is not None:
             file.unlinked = False
         return await self._cache.shown(attr, may_read=False)
 

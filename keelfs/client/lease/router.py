@@ -451,6 +451,7 @@ class Router:
         # `seen`, `expected_values` and `expected_inodes` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
         request.first_change = request.last_change = state.version
+        request.accepted = True
         if old_values:
             request.expected_values = old_values
         if kind == "create" and result.inode is not None:

@@ -290,7 +290,7 @@ class ToyFilesystem:
         return Opened(ino, keep_cache=self.keep_cache, direct_io=self.direct_io)
 
     def read(
-        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         node = self.node(ino)
         if self.null_io:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import json
-import mmap
 import os
 import re
 import subprocess
@@ -160,18 +159,6 @@ def test_a_volumes_capacity_can_be_lowered_enforced_and_removed(
         assert full.value.errno == errno.ENOSPC
     document("volume", "set", cluster.url, "--capacity", "0", "--inodes", "0")
     (here / "g").write_bytes(bytes(MIB))
-
-
-def test_msync_fails_if_mapped_writes_exceed_the_quota(document: Callable[..., Any], here: Path) -> None:
-    """The kernel writes dirty pages back later, so it can only report the failure through msync or fsync."""
-    document("quota", "set", here, "--bytes", "64KiB")
-    with (here / "f").open("w+b", buffering=0) as file:
-        file.truncate(256 << 10)
-        with mmap.mmap(file.fileno(), 256 << 10) as pages:
-            pages[:] = b"m" * (256 << 10)
-            with pytest.raises(OSError):  # noqa: PT011  # EIO or EDQUOT, depending on the kernel
-                pages.flush()
-    document("quota", "unset", here)
 
 
 def test_file_summary_shows_totals_and_the_largest_entries(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:

@@ -15,12 +15,13 @@ from hypothesis import strategies as st
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.quota_reservation import IDLE_S, UNIT, FileReservation, Pool, QuotaReservation, units
-from keelfs.client.operations import FATTR_SIZE
+from keelfs.client.operations import FATTR_SIZE, WRITE_MAPPED
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
 from keelfs.core.errors import FsError as Refused
 from keelfs.core.model import Limits
+from keelfs.metaserver.lease import overdrafts
 from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
@@ -129,6 +130,25 @@ async def test_a_hole_at_the_end_of_a_file_cannot_be_extended_at_the_quota_limit
     await mounted.close(file)
     with pytest.raises(FsError, match="EDQUOT"):
         await mounted.write(await mounted.open(b"f"), UNIT + 100, 1)
+
+
+async def test_mapped_pages_overdraw_only_as_far_as_the_leader_allows(monkeypatch: pytest.MonkeyPatch) -> None:
+    mounted = Mounted(UNIT)
+    file = await mounted.open(b"f")
+
+    async def write_back(page: int) -> int:
+        return await answer(mounted.fs.io.write(*file, page * UNIT, memoryview(bytes(2 * UNIT)), True, WRITE_MAPPED))
+
+    monkeypatch.setattr(overdrafts, "MAPPED_MAX", 0)
+    with pytest.raises(FsError, match="EDQUOT"):  # the kernel would ignore a short count
+        await write_back(0)
+    monkeypatch.setattr(overdrafts, "MAPPED_MAX", 1 << 20)
+    assert await write_back(0) == 2 * UNIT
+    assert await mounted.reservation.is_overdrawn(file[0])
+    mounted.limit(1 << 20)
+    assert not await mounted.reservation.is_overdrawn(file[0])
+    mounted.meta.failures["reserve_quota"] = errno.EIO
+    assert await write_back(100) == 2 * UNIT
 
 
 async def test_a_directory_without_a_limit_needs_one_reservation_request() -> None:

@@ -1,0 +1,36 @@
+"""Tells the READ of a page fault from that of read(2).
+
+Linux sends the same request for both, and none for mmap(2) or for a store into a mapped page. Only /proc shows what the caller
+is doing, and only to a mount that may trace it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from keelfs.client.files.permission import is_valid_pid
+
+#: Reading a process's maps takes a lock, which the process may hold until its READ is answered.
+_ANSWER_S: Final = 1.0
+_LOW_BITS: Final = 0xFFFF_FFFF  # a mount may show only these bits of an inode number
+
+
+async def is_in_writable_mapping(thread: int, ino: int) -> bool:
+    """Whether the thread certainly waits in a page fault, and has mapped the file shared and writable."""
+    if not is_valid_pid(thread):
+        return False
+    try:
+        return await asyncio.wait_for(asyncio.to_thread(_inspect, Path(f"/proc/{thread}"), ino), _ANSWER_S)
+    except OSError:  # includes the timeout
+        return False
+
+
+def _inspect(proc: Path, ino: int) -> bool:
+    # A thread that is blocked outside a system call has "-1 SP PC" here (proc_pid_syscall(5)). Workers of io_uring have no PC.
+    state = (proc / "syscall").read_bytes().split()
+    if state[:1] != [b"-1"] or not int(state[-1], 16):
+        return False
+    mappings = (line.split(maxsplit=5) for line in (proc / "maps").read_bytes().split(b"\n") if line)
+    return any(fields[1][1::2] == b"ws" and not (int(fields[4]) ^ ino) & _LOW_BITS for fields in mappings)
