@@ -44,7 +44,7 @@ from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, become, refusal_to
 from tests.kit.syscalls import copy_file_range
 from tests.kit.waiting import wait_for
-from tests.pairs import changelog, lifecycle
+from tests.pairs import changelog, lifecycle, tenants
 from tests.pairs.place import Check, Place
 
 Feature = Callable[[Place], Check]
@@ -1096,6 +1096,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     kept_protection,
     store_limits,
     snapshots,
+    tenants.former_tenants,
     user_commands,
     fair_shares,
     id_map,
