@@ -338,6 +338,26 @@ def trash(place: Place) -> Check:
     return check
 
 
+def closed_trash(place: Place) -> Check:
+    """Root removes a user's file from a private directory, which is then opened up."""
+    user, closed = User(300_000 + place.number, 300_000), place.here / "was closed"
+    closed.mkdir(0o700)
+    (closed / "secret").write_bytes(b"secret")
+    os.chown(closed / "secret", user.uid, user.gid)
+    ino = (closed / "secret").stat().st_ino
+    (closed / "secret").unlink()
+    closed.chmod(0o755)
+
+    def check(place: Place) -> None:
+        (entry,) = wait_for(lambda: list(place.stage.root.glob(f".trash/*/{user.uid}/*-{ino}-secret")), "the write-back")
+        assert entry.read_bytes() == b"secret"
+        assert refusal_to(user, entry.read_bytes) in (errno.ENOENT, errno.EACCES)
+        with pytest.raises(PermissionError):
+            entry.write_bytes(b"forged")
+
+    return check
+
+
 def emptied_trash(place: Place) -> Check:
     """Remove enough files from the trash for the mount to lease their directory there."""
     labels = []
@@ -1056,6 +1076,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     large_attributes,
     hard_links,
     trash,
+    closed_trash,
     emptied_trash,
     access_list,
     default_list,
@@ -1114,6 +1135,8 @@ NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
     (special_renames, restore): "whiteouts are not kept",
     (trash, restore): "what was removed from a directory earlier comes back with it",
     (trash, rmr): "the same",
+    (closed_trash, restore): "the same",
+    (closed_trash, rmr): "the same",
     (removed_while_open, restore): "the same",
     (removed_while_open, rmr): "the same",
     (submount, restore): "a mountpoint cannot be removed",
