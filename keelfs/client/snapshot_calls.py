@@ -113,7 +113,7 @@ class SnapshotCalls(OperationsWrapper):
     # files
 
     def read(
-        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None
+        self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         self._files.times.note_use(ino, is_cached=True)
         return self._with_file(ino, lambda data: data.read(offset, size))
