@@ -53,6 +53,8 @@ def copy_of(txn: ReadTxn, top: int, left_out: int = 0) -> Copy:
         normalized = inode._replace(
             ino=namespace.split(inode.ino)[1], parent=path and namespace.split(inode.parent)[1], acl=0, default_acl=0
         )
+        if not path:  # only the root of a snapshot shows this flag, which no inode stores
+            normalized = normalized._replace(flags=inode.flags & ~inode_flags.BARRED)
         contents: Any = reads.readlink(txn, inode.ino) if inode.is_symlink else None
         if inode.is_reg:
             slices = reads.read_slices(txn, inode.ino, 0, 4)
