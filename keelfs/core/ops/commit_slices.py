@@ -28,8 +28,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from keelfs.core import keys, reads
-from keelfs.core.context import Context, load_for
+from keelfs.core import keys
+from keelfs.core.context import Context, load_for, load_volume
 from keelfs.core.data import digests, encoding, extents, slice_allocations
 from keelfs.core.data.extents import SliceRef
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
@@ -129,7 +129,7 @@ def require_numbers(txn: ReadTxn, session: int, volume: int, slices: Sequence[Ne
         if new_slice.slice:
             slice_allocations.require_range(ranges, new_slice.slice)
     if any(map(_is_uploaded, slices)):
-        _require_in_store(parse_settings(reads.volume(txn, volume).settings_json), slices)
+        _require_in_store(parse_settings(load_volume(txn, volume).settings_json), slices)
 
 
 def _require_in_store(settings: StateSettings, slices: Sequence[NewSlice]) -> None:
