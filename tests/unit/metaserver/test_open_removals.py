@@ -1,0 +1,69 @@
+"""The leader counts removed files while a session has them open."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.core import keys
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+SIZE = 40960
+
+
+async def limit(harness) -> None:
+    async with harness.admin_stub() as stub:
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume="vol"), bytes=SIZE))
+
+
+async def remove_while_open(peer) -> int:
+    ino = ino_of(await peer.create(b"log"))
+    assert not (await peer.change(fallocate=pb.Fallocate(ino=ino, length=SIZE))).errno
+    assert not (await peer.unlink(b"log")).errno
+    return ino
+
+
+def is_counted(harness, ino: int) -> bool:
+    return harness.server.store.get(keys.unnamed(ino)) is not None
+
+
+@pytest.mark.parametrize("trash_days", [0, 1])
+async def test_a_write_after_the_close_of_a_removed_file_waits_for_its_quota(tmp_path, trash_days):
+    async with serving(tmp_path, volume=False) as harness:
+        await harness.make_volume(trash_days=trash_days)
+        await limit(harness)
+        peer = await harness.peer()
+        reserve = pb.ReserveQuota(ino=ino_of(await peer.create(b"next")), needed=SIZE, wanted=SIZE)
+        ino = await remove_while_open(peer)
+        await until(lambda: is_counted(harness, ino))
+        assert (await peer.read(reserve_quota=reserve)).errno == errno.EDQUOT
+        [answer] = await peer.ask([pb.Request(reserve_quota=reserve)], released=[ino])
+        assert answer.errno == errno.EAGAIN or answer.granted_bytes == SIZE
+        await until(lambda: not is_counted(harness, ino))
+        assert answer.granted_bytes or (await peer.read(reserve_quota=reserve)).granted_bytes == SIZE
+
+
+async def test_nothing_is_logged_for_closed_files_or_without_limits(tmp_path, monkeypatch):
+    async with serving(tmp_path, volume=False) as harness:
+        await harness.make_volume(trash_days=1)
+        writes, logged = harness.server.leader_state.writes, []
+        call = writes.call
+        monkeypatch.setattr(writes, "call", lambda op, **options: logged.append(op) or call(op, **options))
+        peer = await harness.peer()
+        still_open, closed = await remove_while_open(peer), ino_of(await peer.create(b"closed"))
+        await peer.send(pb.ClientFrame(released=[closed]))
+        assert not (await peer.lookup(b"closed")).errno
+        assert not is_counted(harness, still_open)
+        await limit(harness)
+        assert not (await peer.unlink(b"closed")).errno
+        await until(lambda: is_counted(harness, still_open))
+        await peer.send(pb.ClientFrame(released=[still_open]))
+        await until(lambda: not is_counted(harness, still_open))
+        counts = [op for op in logged if isinstance(op, ops.CountRemoved)]
+        assert counts == [ops.CountRemoved(still_open, True), ops.CountRemoved(still_open, False)]
