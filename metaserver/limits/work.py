@@ -37,6 +37,8 @@ WORK_MAX: Final = 1024
 _ACCOUNT: Final = 0.6
 _LEVEL: Final = 0.05
 _NAME: Final = 1.2
+#: A name of a hard-linked file has a key on each level (core/space/links.py), which takes as long as this many walks.
+_LINK_WALKS: Final = 16
 #: This many directory levels, and one account, are free, because an ordinary change needs them too.
 _LEVELS_FREE: Final = 32
 _SIZE: Final = int(ops.SetAttrValid.SIZE)
@@ -88,6 +90,8 @@ class Work:
             if shape.charged:
                 walks += 1
                 units += self._of_names(getattr(op, shape.charged))
+            if self._deepest + self._moved + self._earlier_levels > 0:  # only then is it worth the reads
+                walks += _LINK_WALKS * sum(map(self._changes_links, ops.steps_of(op)))
             if shape.moves:
                 units += self._of_rename(op)
             if shape.estimate is not None:
@@ -141,6 +145,14 @@ class Work:
                     self._record_last_name_depth(_SHAPES[type(step)], step)
         # CreateFile steps in the same directory share one walk.
         return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)
+
+    def _changes_links(self, op: Any) -> bool:
+        """Whether a change adds, removes or moves a name of a hard-linked file."""
+        shape = _SHAPES[type(op)]
+        entry = directory.find(self._txn, op.parent, op.name[: NAME_MAX + 1]) if shape.removes else None
+        if entry is None:
+            return shape.links
+        return bool(self._pending_records(links := keys.links(entry.ino)) or next(self._txn.scan(links), None))
 
     def _record_last_name_depth(self, shape: _Shape, op: Any) -> None:
         """Record the depth of the directory that keeps a hard-linked file's last name after a removal.

@@ -177,7 +177,7 @@ class _Step:
         for ino, parent in self.further_names:
             charges.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
             first_parent, after[ino] = after[ino].parent, directory.add_name(txn, self._ctx, after[ino], parent)
-            accounting.links.count(after[ino], first_parent, parent)
+            accounting.links.count_or_defer(after[ino], first_parent, parent)
         accounting.add_names(self._clone.volume, len(self.further_names))
         accounting.add_to_directories(charges)
         # Store the inodes last, because adding the hard links has changed them.

@@ -185,7 +185,7 @@ class _Batch:
             accounting.accounts.limit_tree(inode, limits)
         accounting.add_names(self._volume, len(self._extra_links))
         for inode, parent in self._extra_links:
-            accounting.links.count(inode, inode.parent, parent)
+            accounting.links.count_or_defer(inode, inode.parent, parent)
         for ino, (label, cookie) in self._trash_entries.items():
             loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
 

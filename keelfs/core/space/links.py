@@ -36,6 +36,8 @@ STEP: Final = 4096
 CHECKED_MAX: Final = 1024
 #: How many walked levels (OpenAccounts.walked) take as long as updating one key.
 _LEVELS_PER_KEY: Final = 16
+_WORK_PER_FILE_MIN: Final = 4
+_COPY_STEPS: Final = 8
 
 _COUNTED: Final = struct.Struct(">BI")
 _BELOW: Final = struct.Struct(">BIIQ")
@@ -137,56 +139,70 @@ class LinkCounter:
     def count(self, inode: Inode, *parents: int) -> None:
         """Count the names that a file now has in these directories. Directory 0 is ignored."""
         if self._accounts.is_exact:
-            for parent in dict.fromkeys(filter(None, parents)):
-                self._count(inode, parent, self._counted(inode.ino, parent))
+            self._count(inode, {parent: self._counted(inode.ino, parent) for parent in parents if parent})
+
+    def count_or_defer(self, inode: Inode, *parents: int) -> None:
+        """Like `count`, for one of many new names of a copy. Deep trees could take too long, so some are left to a backlog."""
+        if self.work < _COPY_STEPS * STEP:
+            self.count(inode, *parents)
+        elif self._accounts.is_exact:
+            add_backlog(self._txn, inode.ino)
 
     def resize(self, inode: Inode, parents: Iterable[int]) -> None:
         """Record a file's new size in these directories and their ancestors."""
         if self._accounts.is_exact:
-            for directory in self._accounts.sums((parent, Cost()) for parent in parents):
-                self._add(directory, inode, 0, 0)
+            self._add(inode, dict.fromkeys(self._accounts.sums((parent, Cost()) for parent in parents), (0, 0)))
 
     def _counted(self, ino: int, parent: int) -> Counted:
         self.work += 1
         value = self._txn.get(keys.counted(ino, parent))
         return Counted() if value is None else decode_counted(value)
 
-    def _count(self, inode: Inode, parent: int, old: Counted) -> None:
-        value = self._txn.get(keys.link(inode.ino, parent))
-        new = Counted() if value is None else Counted(codec.decode_names(value).number, (*self._accounts.path(parent),))
-        before, after = set(old.path), set(new.path)
-        for directory in dict.fromkeys(old.path + new.path):
-            was_in, is_in = directory in before, directory in after
-            self._add(directory, inode, is_in - was_in, is_in * new.names - was_in * old.names)
-        self._accounts.walked += _LEVELS_PER_KEY * len(before | after)
-        if new != old and new.names:
-            self._txn.put(keys.counted(inode.ino, parent), encode_counted(new))
-        elif new != old:
-            self._txn.delete(keys.counted(inode.ino, parent))
+    def _count(self, inode: Inode, counts: dict[int, Counted]) -> None:
+        """Bring the file's COUNTED keys up to date. `counts` has their present values, by parent."""
+        changes: dict[int, tuple[int, int]] = {}
+        for parent, old in counts.items():
+            value = self._txn.get(keys.link(inode.ino, parent))
+            new = Counted() if value is None else Counted(codec.decode_names(value).number, (*self._accounts.path(parent),))
+            for (names, path), sign in ((old, -1), (new, 1)):
+                for directory in path:
+                    more_parents, more_names = changes.get(directory, (0, 0))
+                    changes[directory] = more_parents + sign, more_names + sign * names
+            if new != old and new.names:
+                self._txn.put(keys.counted(inode.ino, parent), encode_counted(new))
+            elif new != old:
+                self._txn.delete(keys.counted(inode.ino, parent))
+        self._accounts.walked += _LEVELS_PER_KEY * len(changes)
+        self._add(inode, changes)
 
     def _below(self, directory: int, ino: int) -> Below:
         self.work += 1
         value = self._txn.get(keys.linked_below(directory, ino))
         return Below() if value is None else decode_below(value)
 
-    def _add(self, directory: int, inode: Inode, parents: int, names: int) -> None:
-        old = self._below(directory, inode.ino)
-        new = Below(old.parents + parents, old.names + names, bytes_of(inode))
-        if new == old or not (old.parents or parents or names):
-            return
-        if not (0 < new.parents <= new.names or new.parents == new.names == 0):
-            raise CorruptState(f"inode {inode.ino} would have {new.names} names below directory {directory}")
-        if new.parents:
-            self._txn.put(keys.linked_below(directory, inode.ino), encode_below(new))
-        else:
-            self._txn.delete(keys.linked_below(directory, inode.ino))
-        # A former ancestor of a moved directory may have been deleted since.
-        if new.repeated != old.repeated and self._accounts.has_tree(directory):
-            account = self._accounts.tree(directory)
-            account.repeated = budgets.plus(account.repeated, budgets.plus(new.repeated, old.repeated, -1))
-            account.changed = True
-            if min(account.repeated) < 0:
-                raise CorruptState(f"directory {directory} would count {account.repeated} twice")
+    def _add(self, inode: Inode, changes: dict[int, tuple[int, int]]) -> None:
+        """Add parents and names to the file's LINKED_BELOW keys of these directories, and give them its size."""
+        ino, size = inode.ino, bytes_of(inode)
+        for directory, (more_parents, more_names) in changes.items():
+            old = self._below(directory, ino)
+            parents, names = old.parents + more_parents, old.names + more_names
+            if not (more_parents or more_names or (parents and old.bytes != size)):
+                continue
+            if 0 < parents <= names:
+                self._txn.put(keys.linked_below(directory, ino), encode_below(Below(parents, names, size)))
+            elif parents == names == 0:
+                self._txn.delete(keys.linked_below(directory, ino))
+            else:
+                raise CorruptState(f"inode {ino} would have {names} names below directory {directory}")
+            # A former ancestor of a moved directory may have been deleted since.
+            if max(names, old.names) > 1 and self._accounts.has_tree(directory):
+                account = self._accounts.tree(directory)
+                account.repeated = budgets.plus(
+                    budgets.plus(account.repeated, Below(parents, names, size).repeated), old.repeated, -1
+                )
+                account.changed = True
+                if min(account.repeated) < 0:
+                    raise CorruptState(f"directory {directory} would count {account.repeated} twice")
 
     # backlogs
 
@@ -201,7 +217,7 @@ class LinkCounter:
                 return last
             old, last = self._counted(inode.ino, parent), parent
             if not moved or moved in old.path:
-                self._count(inode, parent, old)
+                self._count(inode, {parent: old})
         return 0
 
     def _recount_all(self, inode: Inode, moved: int = 0) -> None:
@@ -219,8 +235,8 @@ class LinkCounter:
     def follow_move(self, directory: int) -> None:
         """Take the next step of a moved directory's backlog."""
         last, again = codec.decode_backlog(self._txn.get(keys.backlog(directory)) or b"")
-        while files := self._files_below(directory, last, 1):
-            self._recount_all(self._load(last := files[0][0]), directory)
+        for ino, _ in self._files_below(directory, last, STEP // _WORK_PER_FILE_MIN + 1):
+            self._recount_all(self._load(last := ino), directory)
             if self.work >= STEP:
                 break
         advance_backlog(self._txn, directory, last if self._files_below(directory, last, 1) else 0, again=again)

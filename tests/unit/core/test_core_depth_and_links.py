@@ -142,9 +142,10 @@ def test_operations_on_a_deep_tree_with_hard_links_read_a_bounded_number_of_keys
     assert not tree.allocate(file, 1)
     tree.check()
     tree.recharge(file)
-    assert tree.usage_bytes(tree.root) == 2049 * 4096
+    assert tree.usage_bytes(tree.root) == 4096
     assert not StagedClone(tree, levels[0], tree.root, b"copy").run(256).errno
-    assert tree.usage_bytes(tree.root) == 4097 * 4096
+    tree.recharge(tree.resolve("copy/f"))
+    assert tree.usage_bytes(tree.root) == 2 * 4096
     assert not tree.do(e.RemoveTree(tree.root, b"top", True, ROOT)).errno
     while tree.serve(e.Sweep(tree.volume, 500, (), 1 << 62)).count:
         pass

@@ -23,6 +23,7 @@ from keelfs.core.space.accounts import DEFAULT_ID
 from tests.kit.core.core_world import World
 from tests.kit.core.soundness import require_sound
 from tests.unit.core.dump_and_load import check_reload
+from tests.unit.core.staged_clone import StagedClone
 
 UNIT = 4096
 USER = Cred(1000, 1000, skip_checks=True)
@@ -256,6 +257,17 @@ def test_a_file_in_more_directories_than_one_step_reaches_counts_once(monkeypatc
     assert not world.grow(ino, 5)
     assert not world.move("a", "b/a")
     assert world.settle() > 1
+    world.require_du()
+
+
+@pytest.mark.parametrize(("step", "room"), [(links.STEP, 20), (1, 120)])
+def test_a_clone_counts_its_files_once(monkeypatch, step: int, room: int) -> None:
+    """With a step of 1, most links are left to a backlog, and count in full until then."""
+    world, _ = home()
+    world.limit("other", room)
+    monkeypatch.setattr(links, "STEP", step)
+    assert not StagedClone(world, world.resolve("home"), world.resolve("other"), b"copy").run(256).errno
+    world.settle()
     world.require_du()
 
 
