@@ -22,6 +22,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from keelfs.base.errors import ClientError
+from keelfs.client.operations import WRITE_MAPPED
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 
@@ -189,12 +190,13 @@ class Write(NamedTuple):
 
     @property
     def mode(self) -> int:
-        """The flags that matter: O_APPEND, O_DSYNC, and O_DIRECT if the data bypasses the page cache (see Read.is_direct).
+        """The flags that matter: O_APPEND, O_DSYNC, WRITE_MAPPED, and O_DIRECT (see Read.is_direct).
 
         O_SYNC includes O_DSYNC, and needs nothing more, because one commit stores both the data and the attributes.
         """
         direct = os.O_DIRECT if self.write_flags & p.WRITE_LOCKOWNER else 0
-        return self.flags & (os.O_APPEND | os.O_DSYNC) | direct
+        mapped = WRITE_MAPPED if self.write_flags & p.WRITE_CACHE else 0
+        return self.flags & (os.O_APPEND | os.O_DSYNC) | direct | mapped
 
 
 class Release(NamedTuple):

@@ -31,7 +31,6 @@ from keelfs.client.operations import (
     FATTR_MODE,
     FATTR_SIZE,
     OPEN_KILL_PRIV,
-    WRITE_MAPPED,
     AttrChanges,
     Caller,
     DirItem,
@@ -507,8 +506,7 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # The data is a view of the request buffer. Release it, so that a late access fails instead of reading the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
-        flags = r.mode | WRITE_MAPPED if r.write_flags & p.WRITE_CACHE else r.mode
-        written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, flags, caller.pid)
+        written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
     if r.mode & os.O_APPEND and (ino in ctx.notifier.ends.old_sizes or not isinstance(written, int)):
         return ctx.resets.finish_append(ino, r.offset, written)
     return written

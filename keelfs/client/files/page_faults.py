@@ -21,16 +21,19 @@ async def is_in_writable_mapping(thread: int, ino: int) -> bool:
     """Whether the thread certainly waits in a page fault, and has mapped the file shared and writable."""
     if not is_valid_pid(thread):
         return False
-    try:
-        return await asyncio.wait_for(asyncio.to_thread(_inspect, Path(f"/proc/{thread}"), ino), _ANSWER_S)
-    except OSError:  # includes the timeout
-        return False
+    # asyncio.timeout needs a task, and a driver may begin a request without one.
+    inspecting = asyncio.get_running_loop().run_in_executor(None, _inspect, Path(f"/proc/{thread}"), ino)
+    await asyncio.wait([inspecting], timeout=_ANSWER_S)
+    return inspecting.done() and inspecting.result()
 
 
 def _inspect(proc: Path, ino: int) -> bool:
-    # A thread that is blocked outside a system call has "-1 SP PC" here (proc_pid_syscall(5)). Workers of io_uring have no PC.
-    state = (proc / "syscall").read_bytes().split()
-    if state[:1] != [b"-1"] or not int(state[-1], 16):
+    try:
+        # A thread that is blocked outside a system call has "-1 SP PC" here. The workers of io_uring have no PC.
+        state = (proc / "syscall").read_bytes().split()
+        if state[:1] != [b"-1"] or not int(state[-1], 16):
+            return False
+        mappings = [line.split(maxsplit=5) for line in (proc / "maps").read_bytes().split(b"\n") if line]
+    except OSError:  # the thread has exited, or this process may not trace it
         return False
-    mappings = (line.split(maxsplit=5) for line in (proc / "maps").read_bytes().split(b"\n") if line)
     return any(fields[1][1::2] == b"ws" and not (int(fields[4]) ^ ino) & _LOW_BITS for fields in mappings)
