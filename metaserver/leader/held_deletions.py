@@ -65,7 +65,8 @@ class HeldDeletions:
         deletable_ns, hold = cache(self._backups.deletable_ns), cache(self._resources.hold)
         may_be_held = holders or self._resources.starts.has_started
         async for deletion in paced(reads.pending_deletions(Paged(self._resources.store)) if may_be_held else ()):
-            if hold(deletion.volume).keeps(deletion.slice, deletion.queued_ns):
+            is_unclaimed = self._resources.starts.is_unclaimed(deletion.volume)  # the status reports that, and it does not end
+            if not is_unclaimed and hold(deletion.volume).keeps(deletion.slice, deletion.queued_ns):
                 sizes[deletion.volume][_START] += deletion.size
             for holder, (copied_ns, overdue_ns) in holders.items():
                 if (deletable_ns(deletion.volume) if holder == _BACKUPS else copied_ns) < deletion.queued_ns <= overdue_ns:

@@ -315,7 +315,11 @@ class VolumeMover:
         async for move in paced(batch):
             reason = await checks.objection(move, cutoffs) or plan.objection(move)
             if move.target.is_archive and resources.starts.keeps_readable(hold, self.volume, move.slice):
-                reason = reason or NotMoved.STARTED
+                # A mount that has outlived the start still uses earlier slice numbers, but the original lacks its new files.
+                # The time of day is rounded to seconds.
+                started_ns = resources.time.shown_ns(max(start.at_ns for start in hold.starts)) + 10**9
+                if any(chunk.file.entry.inode.btime_ns <= started_ns for chunk in move.chunks.values()):
+                    reason = reason or NotMoved.STARTED
             if reason or move.slice not in unshared:
                 plan.settle(move, reason or NotMoved.BORROWED)
             else:

@@ -9,7 +9,7 @@ import random
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from keelfs.core.cluster.positions import Holdings
 from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import NotMoved
 from keelfs.metaserver.lifecycle import mover
+from keelfs.metaserver.replica.start_record import Start
 from keelfs.objects import ownership, sharing
 from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.objects.stores import open_store
@@ -127,6 +128,20 @@ async def test_a_new_policy_archives_no_earlier_data_soon_after_a_start(tmp_path
         await until(lambda: "GLACIER" in classes(s3))
 
 
+@pytest.mark.full
+async def test_a_new_file_is_archived_after_a_start_even_if_its_slice_has_an_earlier_number(
+    tmp_path: Path, s3: StrictS3
+) -> None:
+    async with running(tmp_path, s3) as site:
+        resources = site.harness.server.resources
+        now_ns = resources.time.steady_ns()
+        start = Start(1, 1, now_ns - 3600 * 10**9, keys.U64_MAX, 2)
+        resources.starts.record = replace(resources.starts.record, latest=start)
+        assert resources.hold(1).keeps(1, now_ns)
+        assert not (await site.run()).not_moved
+        assert "GLACIER" in classes(s3)
+
+
 def refuse_copies(s3: StrictS3, part: str) -> None:
     def fault(call: Call) -> None:
         if "x-amz-copy-source" in call.fields and part in call.key:
@@ -181,7 +196,7 @@ async def test_a_new_leader_finishes_a_class_change_only_if_it_has_started(
         await site.settled()
         assert classes(s3) == [expected] * 2
         assert [name for name, _ in await site.states()] == [expected]
-        await site.run()
+        await site.run_once()  # with the policy from before the start, because a new one would wait
         assert classes(s3) == ["GLACIER"] * 2
 
 
