@@ -21,7 +21,7 @@ from itertools import chain
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.core import keys, reads
+from keelfs.core import former_barriers, keys, reads
 from keelfs.core.access.grant import Grant, components
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState
@@ -30,7 +30,7 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import BARRED, TRASHED
 from keelfs.core.inode.permission import EXEC, allowed
 from keelfs.core.model import Inode
-from keelfs.core.snapshots import catalog, former_barriers, namespace
+from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.tree.old_places import OldPlaces
 from keelfs.core.txn import ReadTxn

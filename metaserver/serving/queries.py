@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.core import machine, name_order, reads
+from keelfs.core import former_barriers, machine, name_order, reads
 from keelfs.core.codec import AccountRecord
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -29,7 +29,7 @@ from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.operations import READS
 from keelfs.core.ops.lock import parse_request
-from keelfs.core.snapshots import catalog, former_barriers
+from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots, is_list, is_live, split
 from keelfs.core.space import quotas
 from keelfs.core.tree import barriers

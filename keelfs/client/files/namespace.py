@@ -80,7 +80,7 @@ class Namespace:
         return attr and self.trash.note_lookup(parent, attr, caller)
 
     async def _find_snapshot(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
-        """Look up a snapshot. If it has barriers, the server must admit the caller once (snapshots/former_barriers.py)."""
+        """Look up a snapshot. If it has barriers, the server must admit the caller once (core/former_barriers.py)."""
         if not caller.enforce and is_identified(caller):
             caller = caller._replace(enforce=True, groups=tuple(enforced_cred(caller).groups))
         attr = await result_of(self._lookup(parent, name, caller))

@@ -26,7 +26,7 @@ TRASH: Final = 1 << 31
 TRASHED: Final = 1 << 30
 #: A directory at which clients show another volume (junctions.py). Not a kernel flag.
 JUNCTION: Final = 1 << 29
-#: The root of a snapshot that has barriers (snapshots/former_barriers.py). It is shown, but never stored. Not a kernel flag.
+#: The root of a snapshot that has barriers (core/former_barriers.py). It is shown, but never stored. Not a kernel flag.
 BARRED: Final = 1 << 28
 #: Inodes with these flags are not charged to their owner and group.
 UNOWNED: Final = TRASH | TRASHED
