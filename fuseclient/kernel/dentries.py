@@ -31,6 +31,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import identity_of
+from keelfs.protos.attr_layout import UNCACHED_NAME
 from keelfs.protos.lease_times import CACHED_S
 
 #: The lifetime of names if the kernel cannot expire them, because other mounts must then wait until they have timed out. It is
@@ -76,6 +77,7 @@ class Dentries:
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
         self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # by directory: when it stops being contended
         self._places: dict[int, Place] = {}  # by directory: its most recent parent and name
+        self._checked: set[int] = set()  # the inodes that the mount shows only to some callers
         self._forgotten = 0
 
     def __len__(self) -> int:
@@ -84,6 +86,11 @@ class Dentries:
     def get(self, parent: int, name: bytes) -> Dentry | None:
         names = self._names.get(parent)
         return None if names is None else names.get(name)
+
+    def keepable(self, parent: int, name: bytes) -> Dentry | None:
+        """Like `get`, for a name that may outlast a failed lookup. A checked one would let the caller past its check."""
+        dentry = self.get(parent, name)
+        return None if dentry is None or dentry[0] in self._checked else dentry
 
     def add(self, parent: int, entries: Iterable[tuple[bytes, Attr]], ttl_s: float) -> None:
         """Record that the kernel gets these names with this lifetime."""
@@ -94,6 +101,8 @@ class Dentries:
         if ttl_s:
             until_s = self._until_s[parent] = self._clock() + ttl_s + _WAKEUP_MARGIN_S
         for name, attr in entries:
+            if attr.inode_flags & UNCACHED_NAME:
+                self._checked.add(attr.ino)
             ino, identity = attr.ino, identity_of(attr)
             names[name] = (ino, until_s, identity)
             if identity & 0xF == _DIRECTORY:
@@ -210,6 +219,7 @@ class Dentries:
         nodes = self._nodes
         now_s = self._clock()
         self._places = {ino: place for ino, place in self._places.items() if ino in nodes}
+        self._checked = {ino for ino in self._checked if ino in nodes}
         for directory, names in list(self._names.items()):
             # The placeholder of a rename (inode 0) is never in `nodes`, but must stay until it expires.
             for name in [name for name, (ino, until_s, _) in names.items() if ino not in nodes and (ino or until_s < now_s)]:

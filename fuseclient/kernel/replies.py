@@ -222,7 +222,6 @@ class Replies:
         self._negative_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, negative, 0, negative_nsec, 0)[8:] + bytes(p.FUSE_ATTR.size)
         self._caches_absence = bool(negative or negative_nsec)
         self.set_id: set[int] = set()
-        self.checked_names: set[int] = set()  # collects the inodes that were sent with a flag of UNCACHED_NAME
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
@@ -236,7 +235,6 @@ class Replies:
         """The part of an entry between its node id and its attributes."""
         kind = raw[_TYPE_AT]
         if raw[_JUNCTION_AT] & _UNCACHED_NAME:
-            self.checked_names.add(int.from_bytes(raw[:8], "little"))
             return (raw[_GENERATION] if kind & 0xF0 == _DIRECTORY else bytes(8)) + _NO_LIFETIMES
         if kind & 0xF0 == _DIRECTORY:
             return raw[_GENERATION] + (self._junction_lifetimes if raw[_JUNCTION_AT] & _JUNCTION else self._lifetimes)

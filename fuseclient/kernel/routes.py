@@ -89,7 +89,6 @@ class RouteContext:
         self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        self.checked_names: set[int] = set()  # inodes that the mount shows only to some callers
         #: By process ID: a moved directory and its former name, if the process's last lookup could not wait until that name was
         #: dropped.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
@@ -115,7 +114,7 @@ class RouteContext:
         encoder = Replies(
             entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s, live_numbers=is_one_snapshot
         )
-        encoder.set_id, encoder.checked_names = self.set_id, self.checked_names
+        encoder.set_id = self.set_id
         if self.nodes.is_exact:
             encoder.on_attr = self.notifier.owners.note_sent
         return encoder
@@ -172,8 +171,6 @@ class RouteContext:
         if evicted:
             if self.set_id:
                 self.set_id.difference_update(evicted)
-            if self.checked_names:
-                self.checked_names.difference_update(evicted)
             if self.cuts.files:
                 self.cuts.forget(evicted)
             self.resets.forget(evicted)
@@ -656,10 +653,8 @@ def reply_keeping_name(ctx: RouteContext, unique: int, ino: int, r: codec.Named,
     ignore the attributes in this reply, so it asks for them next, and that request fails instead.
     """
     # On a mount that caches no names, such as one with squashing, the error may depend on the caller, and must be sent.
-    dentry = ctx.dentries.get(ino, r.name) if ctx.caches_names else None
+    dentry = ctx.dentries.keepable(ino, r.name) if ctx.caches_names else None
     if dentry is None or dentry[0] not in ctx.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
-        return None
-    if dentry[0] in ctx.checked_names:  # the caller would get past the check that has just failed
         return None
     # While file_ends.py defers the file's invalidations, the kernel cannot be made to ignore the reply's zeroed attributes. So
     # fail the lookup, with the only errno after which the kernel keeps the name.
