@@ -447,9 +447,7 @@ class QuotaAccount(_message.Message):
     kind: Global___QuotaKind.ValueType
     """The kind of the account."""
     number: _builtins.int
-    """The account's number: an inode number, user ID or group ID. The ID 4294967295 stands for the default limits of new users or
-    groups.
-    """
+    """The account's number: an inode number, user ID or group ID. The ID 4294967295 stands for the default limits."""
     path: _builtins.str
     """For QUOTA_KIND_DIRECTORY, the path, used if `number` is 0. Empty or "/" means the volume's root."""
     raw_path: _builtins.bytes
@@ -3914,8 +3912,11 @@ class MoveStepRequest(_message.Message):
 
     GROUP_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """The target Raft group."""
+    format: _builtins.int
+    """The format of the sender's state."""
     @_builtins.property
     def step(self) -> _raft_pb2.Item:
         """The operation to apply."""
@@ -3925,10 +3926,11 @@ class MoveStepRequest(_message.Message):
         *,
         group: _builtins.int = ...,
         step: _raft_pb2.Item | None = ...,
+        format: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "group", b"group", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

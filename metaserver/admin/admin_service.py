@@ -190,7 +190,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
         reply = await leader_state.leasing.change_names(volume.id, call.require_grants, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
-            await free_owners(self._txn, leader_state.writes, leader_state.background.share, volume.id, reply.ino)
+            await free_owners(self._txn, leader_state.writes, leader_state.background.share, reply.ino)
         return reply
 
     @streaming

@@ -11,7 +11,7 @@ from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import quarantine
-from keelfs.core.cluster import catalog, moves
+from keelfs.core.cluster import catalog, formats, moves
 from keelfs.core.cluster.moves import UNCOMMITTED, Phase
 from keelfs.core.model import Volume
 from keelfs.core.ops.leave_volume import Leave
@@ -141,12 +141,17 @@ class MoveAdmin(GroupAdmin):
             raise AdminError(errno.EINVAL, "invalid", message)
         if not catalog.exists(self._txn):
             result = ops.Result(errno.EAGAIN, "it has not copied the catalog yet")
+        elif isinstance(op, ops.ReceiveVolume) and op.step in (Receive.BEGIN, Receive.KEYS) and self._is_older(request.format):
+            result = ops.Result(errno.EBUSY, "its state has an older format than the volume; run `keelfs cluster finalize`")
         elif isinstance(op, ops.ReceiveVolume):
             result = await self._receive(leader_state, replace(op, owner_in=self._resources.cluster_id()), call.identity)
         else:
             result = await leader_state.writes.call(op, by=call.identity)
         steady_ns = self._resources.time.steady_ns()
         return admin_pb2.MoveStepReply(errno=result.errno, detail=result.detail, has_more=result.count > 0, steady_ns=steady_ns)
+
+    def _is_older(self, other_format: int) -> bool:
+        return formats.of_state(self._txn) < other_format
 
     def _disk_shortage(self) -> str:
         config = self._resources.config

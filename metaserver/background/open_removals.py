@@ -3,6 +3,9 @@
 A file is looked at when it loses its last name, when a directory above that moves, and when a session may have closed it. A
 volume without limits is left alone until it gets one. A new leader keeps the records until the earlier sessions have reported
 their open files.
+
+A file that has gone to the trash with its whole tree still has its name there. It is split off (trashed_trees.py) if it is
+open, or if it loses its last other name and its owner has a quota.
 """
 
 from __future__ import annotations
@@ -16,17 +19,20 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import footprint, keys, quarantine
+from keelfs.core import footprint, keys, quarantine, reads
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import Ino
 from keelfs.core.operations import types_that
 from keelfs.core.ops import count_removed
 from keelfs.core.paging import Paged
 from keelfs.core.space import accounts, quotas, unnamed
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background import trashed_trees
 from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -42,17 +48,25 @@ class OpenRemovals:
     """`unlimited` has the volumes that certainly have no limits."""
 
     def __init__(
-        self, txn: ReadTxn, writes: Writes, open_files: OpenFiles, orphans: Orphans, unlimited: Container[int]
+        self,
+        txn: ReadTxn,
+        writes: Writes,
+        open_files: OpenFiles,
+        orphans: Orphans,
+        share: BackgroundShare,
+        unlimited: Container[int],
     ) -> None:
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
         self._orphans = orphans
+        self._share = share
         self._unlimited = unlimited
         self._watched: set[int] = set()  # removed files that may be open, or are counted
         self._due: dict[int, None] = {}
         self._closed: set[int] = set()  # closed files that may still be counted
         self._moved: set[bytes] = set()  # the accounts of directories that have moved
+        self._last_names: set[int] = set()  # files whose only name may be in a tree in the trash
         self._needs_survey = False
         self._wake = asyncio.Event()
 
@@ -61,11 +75,19 @@ class OpenRemovals:
         limiting = dict.fromkeys((ops.SetQuota, ops.SetVolume, ops.RaiseFormat), lambda _item, _result: self.survey())
         return {**dict.fromkeys(types_that(Does.ORPHAN), self._on_removed), **limiting}
 
-    def _on_removed(self, _: Item, result: Result) -> None:
+    def _on_removed(self, item: Item, result: Result) -> None:
         for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
-            if inode is not None and inode.volume not in self._unlimited and unnamed.is_removed(inode):
+            if inode is None or inode.volume in self._unlimited:
+                continue
+            if unnamed.is_removed(inode):
                 self._look_at(inode.ino)
-            elif inode is not None and inode.is_dir and self._watched and result.parent2 is not None:
+            elif not inode.is_dir:
+                if inode.nlink == 1 and (inode is not result.inode or not isinstance(item.op, ops.Rename)):
+                    self._last_names.add(inode.ino)
+                    self._wake.set()
+            elif isinstance(item.op, ops.RemoveTree) and inode.flags & TRASHED and not item.op.split:
+                self.survey()
+            elif self._watched and result.parent2 is not None:
                 self._moved.add(keys.tree(inode.ino))
                 self._wake.set()
 
@@ -114,6 +136,8 @@ class OpenRemovals:
             self._wake.clear()
             if self._needs_survey:
                 await self._survey()
+            if self._last_names:
+                await self._split_off()
             if self._moved:
                 await self._follow_moves()
             while batch := [*islice(self._due, BATCH)]:
@@ -131,6 +155,23 @@ class OpenRemovals:
             with contextlib.suppress(CorruptState):  # fsck reports damage
                 if (inode := footprint.find(self._txn, ino)) is not None and unnamed.is_removed(inode):
                     self._look_at(ino)
+                elif inode is not None and inode.volume not in self._unlimited:
+                    self._last_names.add(ino)
+
+    async def _split_off(self) -> None:
+        txn, files, self._last_names = self._txn, self._last_names, set()
+        by_directory: dict[int, set[int]] = {}
+        async for ino in paced(files if accounts.is_exact(txn) else ()):
+            with contextlib.suppress(CorruptState):
+                inode = footprint.find(txn, ino)
+                if inode is None or not inode.is_reg or not inode.parent or inode.flags & TRASHED:
+                    continue
+                is_needed = self._open_files.count_of_inode(ino) or trashed_trees.has_limited_owner(txn, inode)
+                if is_needed and self._may_change(inode.volume) and reads.is_removed(txn, inode):
+                    by_directory.setdefault(inode.parent, set()).add(ino)
+        for directory, inside in by_directory.items():
+            with contextlib.suppress(CorruptState, ReplicationError):  # such files are then limited as the trash is
+                await trashed_trees.split_files(txn, self._writes, self._share, directory, inside)
 
     async def _follow_moves(self) -> None:
         moved, self._moved = self._moved, set()

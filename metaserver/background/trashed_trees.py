@@ -1,9 +1,9 @@
-"""Frees the quotas of users and groups after a whole tree has moved to the trash."""
+"""Makes files of a tree in the trash entries of their own, which quotas count as they would after `rm -r`."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from keelfs.core import entry as ops
@@ -11,9 +11,9 @@ from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.model import Ino
+from keelfs.core.model import Ino, Inode
 from keelfs.core.reads import ListingEntry
-from keelfs.core.space import quotas
+from keelfs.core.space import quotas, unnamed
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
@@ -23,7 +23,7 @@ MOVES_STEP: Final = 100
 _LEVELS_STEP: Final = 1000
 
 
-async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volume: int, top: int) -> None:
+async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, top: int) -> None:
     """Release the user and group quota that a tree in the trash still uses.
 
     Each inode whose user or group has limits becomes a trash entry of its own, deepest first. If the leader changes meanwhile,
@@ -42,19 +42,41 @@ async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volu
             steps.append(own_removal)
         for entry in entries:
             assert entry.inode is not None
-            owners = ((keys.USER, entry.inode.uid), (keys.GROUP, entry.inode.gid))
-            is_limited = any(quotas.of_owner(txn, volume, *owner).limits is not None for owner in owners)
-            step = ops.RemoveTree(Ino(directory), entry.name, False, ops.ROOT, split=True) if is_limited else None
+            step = _split(directory, entry) if has_limited_owner(txn, entry.inode) else None
             if entry.inode.is_dir:
                 levels.append((entry.inode.ino, 0, step))
             elif step is not None:
                 steps.append(step)
         while steps and (len(steps) >= _SPLIT_PAGE or not levels):
-            count = moves_per_entry(txn, [removal.parent for removal in steps])
-            async with share.step(BACKLOG_FULL):  # the owners may be waiting for their quotas
-                await asyncio.gather(*[writes.call(step, overtakes=True) for step in steps[:count]])
-            del steps[:count]
+            await _log_some(txn, writes, share, steps)
         await asyncio.sleep(0)
+
+
+async def split_files(txn: ReadTxn, writes: Writes, share: BackgroundShare, directory: int, files: Container[int]) -> None:
+    """Split these files off a directory in the trash."""
+    after = 0
+    while after >= 0:
+        entries, after = listing_page(txn, directory, after, _SPLIT_PAGE)
+        steps = [_split(directory, entry) for entry in entries if entry.dentry.ino in files]
+        while steps:
+            await _log_some(txn, writes, share, steps)
+        await asyncio.sleep(0)
+
+
+def has_limited_owner(txn: ReadTxn, inode: Inode) -> bool:
+    return any(quotas.limits_of(txn, owner) is not None for owner in unnamed.owners_of(inode))
+
+
+def _split(directory: int, entry: ListingEntry) -> ops.RemoveTree:
+    return ops.RemoveTree(Ino(directory), entry.name, False, ops.ROOT, split=True)
+
+
+async def _log_some(txn: ReadTxn, writes: Writes, share: BackgroundShare, steps: list[ops.RemoveTree]) -> None:
+    """Log the steps that fit into one entry, and delete them from the list."""
+    count = moves_per_entry(txn, [removal.parent for removal in steps])
+    async with share.step(BACKLOG_FULL):  # the owners may be waiting for their quotas
+        await asyncio.gather(*[writes.call(step, overtakes=True) for step in steps[:count]])
+    del steps[:count]
 
 
 def moves_per_entry(txn: ReadTxn, directories: Sequence[int]) -> int:

@@ -76,7 +76,9 @@ class BackgroundWork:
         self._mirrors = mirrors
         self.share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
         self.orphans: Final = Orphans(store, writes, tables.open_files, share)
-        self.open_removals: Final = OpenRemovals(store, writes, tables.open_files, self.orphans, tables.reservations.unlimited)
+        self.open_removals: Final = OpenRemovals(
+            store, writes, tables.open_files, self.orphans, share, tables.reservations.unlimited
+        )
         tables.open_files.on_free = self._on_free
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes: Final = Deletes(

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.core import codec, keys, reads
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import formats, moves
 from keelfs.core.entry import Entry, Item, LeaveVolume, Op, RaiseNumbers, ReceiveVolume, Result
 from keelfs.core.model import SessionRecord
 from keelfs.core.ops.leave_volume import Leave
@@ -113,7 +113,7 @@ class Moving:
 
     async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> StepAnswer:
         """Send one step of a move to another Raft group, and return its answer. Raises Unanswered."""
-        request = admin_pb2.MoveStepRequest(group=group)
+        request = admin_pb2.MoveStepRequest(group=group, format=formats.of_state(self._txn))
         log_format.encode_service_op(request.step, step)
         try:
             reply = await self._calls.call(group, "MoveStep", request, _CALL_S)

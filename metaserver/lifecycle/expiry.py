@@ -107,7 +107,7 @@ class Expirer:
                     removal.unit.size if removal.unit else removal.entry.inode.size * removal.entry.inode.is_reg
                 )
                 if removal.entry.inode.is_dir and self.admission.limits_owners(volume):
-                    await free_owners(self.resources.store, self.writes, self.share, volume, removal.entry.inode.ino)
+                    await free_owners(self.resources.store, self.writes, self.share, removal.entry.inode.ino)
 
     def _propose(self, policy: DirectoryPolicy, due: DueEntry) -> asyncio.Future[Result]:
         """Submit a removal without yielding to the event loop, and return a future of its result.

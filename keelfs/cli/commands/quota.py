@@ -45,8 +45,12 @@ class AccountOptions:
 
     user: Annotated[str, typer.Option("--user", help="User, by number or name.")] = ""
     group: Annotated[str, typer.Option("--group", help="Group, by number or name.")] = ""
-    default_user: Annotated[bool, typer.Option("--default-user", help="All users without limits of their own.")] = False
-    default_group: Annotated[bool, typer.Option("--default-group", help="All groups without limits of their own.")] = False
+    default_user: Annotated[
+        bool, typer.Option("--default-user", help="All users but root that have no limits of their own.")
+    ] = False
+    default_group: Annotated[
+        bool, typer.Option("--default-group", help="All groups but 0 that have no limits of their own.")
+    ] = False
 
 
 _TRASH_FIELDS = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")

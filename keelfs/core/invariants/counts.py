@@ -109,4 +109,4 @@ class Counts:
             if (record := unnamed.record_for(inode, stored.accounts, stored.trash)) != stored:
                 self.wrong[key] = unnamed.encode(record)
             for account in record.payers:
-                self._unnamed[account] = budgets.plus(self.unnamed(account), Usage(record.bytes, 1))
+                self._unnamed[account] = budgets.plus(self.unnamed(account), Usage(record.size, 1))

@@ -2,8 +2,8 @@
 
 Each account is read once, changed in memory, and written at the end of the entry.
 
-A user or group without limits of its own has the volume's current default limits, as in xfs_quota(8). Before format EXACT, it
-kept those that it had got with its first inode.
+A user or group without limits of its own has the volume's current default limits, except for ID 0, as in xfs_quota(8).
+Before format EXACT, it kept those that it had got with its first inode.
 """
 
 from __future__ import annotations
@@ -174,8 +174,11 @@ class OpenAccounts:
             value = self._txn.get(key)
             account = self._owners[key] = Account() if value is None else Account(codec.account_fields(value))
             if number != DEFAULT_ID and (value is None or self.is_exact):
-                account.follow(self.owner(volume, prefix, DEFAULT_ID).limits)
+                account.follow(self._default_for(volume, prefix, number))
         return account
+
+    def _default_for(self, volume: int, prefix: bytes, number: int) -> Limits | None:
+        return self.owner(volume, prefix, DEFAULT_ID).limits if number or not self.is_exact else None
 
     def of(self, inode: Inode) -> tuple[VolumeAccount, Account, Account]:
         """The accounts of the volume, the owner and the group."""
@@ -277,12 +280,12 @@ class OpenAccounts:
         account = self.owner(volume, prefix, number)
         inherited = limits is None and number != DEFAULT_ID
         if inherited:
-            limits = self.owner(volume, prefix, DEFAULT_ID).limits
+            limits = self._default_for(volume, prefix, number)
         account.limits, account.inherited, account.changed = limits, inherited, True
         if number == DEFAULT_ID and self.is_exact:
             for key, other in self._owners.items():
                 if key.startswith(keys.owners(volume) + prefix) and other is not account:
-                    other.follow(limits)
+                    other.follow(self._default_for(volume, prefix, keys.short_at(key, 6)))
 
     def raise_heights(self, account: Account) -> None:
         """Raise the heights of a directory's ancestors, so that each exceeds the height of its subdirectory."""

@@ -37,7 +37,7 @@ CHECKED_MAX: Final = 1024
 #: How many walked levels (OpenAccounts.walked) take as long as updating one key.
 _LEVELS_PER_KEY: Final = 16
 _WORK_PER_FILE_MIN: Final = 4
-_COPY_STEPS: Final = 8
+_COPY_STEPS: Final = 3
 
 _COUNTED: Final = struct.Struct(">BI")
 _BELOW: Final = struct.Struct(">BIIQ")

@@ -74,14 +74,14 @@ def with_unnamed(account: AccountRecord) -> AccountRecord:
 
 def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> AccountRecord:
     """The usage and limits of a user (keys.USER) or group (keys.GROUP)."""
-    return _decode_owner(txn, volume, kind, txn.get(keys.owner(volume, kind, number)))
+    return _decode_owner(txn, volume, kind, number, txn.get(keys.owner(volume, kind, number)))
 
 
-def _decode_owner(txn: ReadTxn, volume: int, kind: bytes, value: bytes | None) -> AccountRecord:
+def _decode_owner(txn: ReadTxn, volume: int, kind: bytes, number: int, value: bytes | None) -> AccountRecord:
     account = NOTHING if value is None else with_unnamed(codec.decode_account(value))
     if (account.limits is not None and not account.inherited) or not (value is None or is_exact(txn)):
         return account
-    stored_default = txn.get(keys.owner(volume, kind, DEFAULT_ID))
+    stored_default = txn.get(keys.owner(volume, kind, DEFAULT_ID)) if number or not is_exact(txn) else None
     default = None if stored_default is None else codec.decode_account(stored_default).limits
     since_ns = grace_under(default, account.limits, account.since_ns)
     return account._replace(limits=default, since_ns=since_ns, inherited=default is not None)
@@ -107,7 +107,7 @@ def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[
     """
     prefix = keys.owners(volume) + kind
     for key, value in txn.scan(prefix, keys.owner(volume, kind, after) if after >= 0 else b""):
-        yield keys.short_at(key, len(prefix)), _decode_owner(txn, volume, kind, value)
+        yield (number := keys.short_at(key, len(prefix))), _decode_owner(txn, volume, kind, number, value)
 
 
 def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, AccountRecord]]:

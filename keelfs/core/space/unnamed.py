@@ -30,7 +30,7 @@ _HEAD: Final = struct.Struct(">BQQ")
 class Unnamed(NamedTuple):
     """What a file is charged, and to whom. `trash` is the inode number of `.trash` while the file is in there."""
 
-    bytes: int
+    size: int
     trash: int
     accounts: tuple[bytes, ...]
 
@@ -49,7 +49,7 @@ def is_removed(inode: Inode) -> bool:
 
 
 def encode(record: Unnamed) -> bytes:
-    return _HEAD.pack(codec.VERSION, record.bytes, record.trash) + b"".join(record.accounts)
+    return _HEAD.pack(codec.VERSION, record.size, record.trash) + b"".join(record.accounts)
 
 
 def decode(value: bytes) -> Unnamed:
@@ -119,6 +119,6 @@ class UnnamedFiles:
     def _charge(self, record: Unnamed, sign: int) -> None:
         for key in record.payers:
             if (account := self._accounts.by_key(key)) is not None:
-                account.unnamed, account.changed = budgets.plus(account.unnamed, Usage(record.bytes, 1), sign), True
+                account.unnamed, account.changed = budgets.plus(account.unnamed, Usage(record.size, 1), sign), True
                 if min(account.unnamed) < 0:
                     raise CorruptState(f"an account would hold {account.unnamed} of removed files")

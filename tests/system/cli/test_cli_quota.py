@@ -118,7 +118,7 @@ def test_user_quotas_and_default_group_quotas_are_listed_and_enforced(
     assert any(quota["number"] == 4002 for quota in document("quota", "list", here, "--all"))
     table = keelfs("quota", "list", here, check=False).stdout
     assert re.search(r"user 4001 .* 8194 ", table)  # the limit of inodes that 8 KiB imply
-    assert "new groups" in table
+    assert "all groups" in table
     document("quota", "unset", here, "--user", "4001")
     document("quota", "unset", here, "--default-group")
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr

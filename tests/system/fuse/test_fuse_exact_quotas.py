@@ -125,6 +125,32 @@ def test_an_open_file_without_a_name_moves_with_its_directory(cluster: Cluster, 
         wait_for(lambda: (used(top / "from"), used(top / "to")) == (0, MIB), "the file to follow")
 
 
+def test_an_open_file_counts_after_its_whole_tree_has_gone_to_the_trash_and_comes_back_with_it(
+    cluster: Cluster, top: Path
+) -> None:
+    cluster.keelfs("quota", "set", top, "--bytes", "2MiB")
+    (top / "d" / "e").mkdir(parents=True)
+    with (top / "d" / "e" / "log").open("wb", buffering=0) as file:
+        file.write(bytes(MIB))
+        os.fsync(file.fileno())
+        cluster.keelfs("file", "remove", top / "d")
+        wait_for(lambda: used(top) == MIB, "the open file to count")
+    wait_for(lambda: used(top) == 0, "the quota to be free")
+    cluster.keelfs("trash", "restore", top, "d")
+    assert (top / "d" / "e" / "log").read_bytes() == bytes(MIB)
+
+
+def test_an_owner_is_freed_of_a_file_whose_last_name_is_in_a_removed_tree(cluster: Cluster, top: Path) -> None:
+    link_environments(top, 1)
+    os.chown(top / "cache" / "0", UID, -1)
+    cluster.keelfs("quota", "set", top, "--user", UID, "--bytes", "4MiB")
+    cluster.keelfs("file", "remove", top / "env0")
+    (top / "cache" / "0").unlink()
+    wait_for(lambda: answer(cluster, "quota", "get", top, "--user", UID)["bytes_used"] == 0, "the quota to be free")
+    cluster.keelfs("trash", "restore", top, "env0")
+    assert du(top) == 2 * MIB
+
+
 @pytest.mark.full
 def test_open_files_count_under_a_later_quota_and_a_new_leader_until_their_mount_is_gone(home: Path) -> None:
     with Cluster(home) as cluster:
@@ -166,7 +192,6 @@ def test_a_volume_of_the_first_release_gets_the_new_counts_at_finalize(home: Pat
         os.chown(top / "own", UID, -1)
         cluster.keelfs("quota", "set", top, "--bytes", "1GiB")
         cluster.keelfs("quota", "set", top, "--default-user", "--bytes", "1MiB")
-        cluster.keelfs("quota", "set", top, "--user", "root", "--bytes", "0")
         before = answer(cluster, "quota", "get", top)["bytes_used"]
         assert before == 4 * du(top / "cache") + MIB
         cluster.kill("n1")

@@ -54,17 +54,14 @@ def test_bytes_that_a_quota_refuses_do_not_stay_in_the_page_cache(path: Path, of
     assert path.read_bytes() == expected
 
 
-def test_a_write_is_cut_short_when_a_quota_counts_a_hard_linked_file_twice(path: Path) -> None:
-    """The file has names in two directories, so it can use only half of the free quota.
-
-    `write` itself must report this, and not leave it to `close`.
-    """
+def test_a_write_to_a_hard_linked_file_is_cut_short_at_its_quota(path: Path) -> None:
+    """`write` itself must report this, and not leave it to `close`."""
     (path.parent / "below").mkdir()
     os.link(path, path.parent / "below/file")
     keelfs("quota", "set", path.parent, "--bytes", "96KiB")
     with open(path, "r+b", buffering=0) as file:
         count = file.write(b"b" * 100_000)
-    assert 0 < count <= 48 << 10
+    assert count == 96 << 10
     assert path.read_bytes() == b"b" * count + OLD[count:]
 
 

@@ -245,6 +245,7 @@ def test_every_directory_agrees_with_du_after_random_changes_and_a_migration(mon
         if turn > 200 and turn % 50 == 49:
             world.settle()
             world.require_du()
+    monkeypatch.undo()
     check_reload(world.txn)
 
 
@@ -394,6 +395,14 @@ def test_the_default_applies_to_earlier_owners_and_follows_changes() -> None:
     world.limit_user(DEFAULT_ID, None)
     assert not world.grow(ino, 10)
     require_sound(world.txn)
+
+
+def test_the_default_leaves_root_alone() -> None:
+    world = Volume()
+    ino = world.file("f", 1, ROOT)
+    world.limit_user(DEFAULT_ID, Limits(UNIT))
+    assert not quotas.byte_limits(world.txn, reads.getattr(world.txn, ino), 0)
+    assert not world.grow(ino, 2)
 
 
 def test_a_new_default_applies_within_its_entry() -> None:

@@ -256,6 +256,7 @@ async def test_status_lists_the_accounts_above_a_soft_limit(tmp_path, monkeypatc
         monkeypatch.setattr(harness.server.resources.time, "shift_s", lambda: 86_400)  # the cluster was down for a day
         (shifted,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         assert shifted.soft_exceeded_since_ns == (await stub.GetQuota(quota_account(number=folder))).soft_exceeded_since_ns
+        await peer.send(meta_pb2.ClientFrame(released=[ino_of(await peer.lookup(b"g", folder))]))
         await peer.unlink(b"g", folder)  # takes effect without another survey
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
 

@@ -17,11 +17,13 @@ import pytest
 from keelfs.base.tasks import cancel_all
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, reads
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import formats, moves
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import Receive
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.serving import listed_files
 from keelfs.metaserver.store.checkpointer import Checkpointer
@@ -87,6 +89,14 @@ async def test_a_paused_volume_makes_its_clients_retry_and_other_volumes_keep_wo
         assert not (await bystander.create(b"file")).errno
         await source.abort()
         assert not (await (await source.resume(peer)).create(b"file")).errno
+
+
+async def test_a_group_refuses_a_volume_of_a_newer_format(tmp_path: Path) -> None:
+    async with source_in(tmp_path) as source, source.site.admin_stub() as stub:
+        request = admin_pb2.MoveStepRequest(group=1, format=formats.NEWEST + 1)
+        log_format.encode_service_op(request.step, ops.ReceiveVolume(99, Receive.BEGIN, "arriving", 2))
+        assert "cluster finalize" in (await stub.MoveStep(request)).detail
+        assert not moves.find(source.txn, 99).is_under_way
 
 
 async def test_an_unlinked_file_stays_until_all_mounts_are_back_and_none_has_it_open(tmp_path: Path) -> None:

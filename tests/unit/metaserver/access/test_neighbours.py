@@ -156,9 +156,8 @@ async def test_a_quota_also_limits_unlinked_open_files(street: Street) -> None:
     ino_of(await eve.ask(pb.Unlink(parent=top, name=b"new")))
     for ino in files:
         assert (await eve.ask(pb.Fallocate(ino=ino, length=2 * MIB))).errno == errno.EDQUOT
-        answers = [await eve.ask(pb.Fallocate(ino=ino, offset=index * MIB, length=MIB)) for index in range(3)]
-        # The second answer depends on the directory's other files.
-        assert [answer.errno for answer in answers[::2]] == [0, errno.EDQUOT]
+        answers = [await eve.ask(pb.Fallocate(ino=ino, offset=index * MIB, length=MIB // 2 + 4096)) for index in range(2)]
+        assert [answer.errno for answer in answers] == [0, errno.EDQUOT]
         ino_of(await eve.ask(pb.Fallocate(ino=ino, mode=3, length=9 * MIB)))  # punches a hole
 
 
