@@ -43,6 +43,7 @@ class Notes:
     """
 
     policy: str = ""
+    has_quota: bool = False
     moved: int | None = None
     is_read: bool = False
     former_ctimes: dict[int, int] = field(default_factory=dict)

@@ -1,22 +1,26 @@
-"""Models the permissions of a clone that is copied out of a restricted directory.
+"""Takes the permissions of a clone into the model. They may be narrower if its source was in a restricted directory.
 
-The model finds the ancestors of the source and the target itself, but applies the product's rule to them.
-tests/unit/core/test_core_protection.py checks that rule.
+That they are narrow enough is for twin.py to judge.
 """
 
 from __future__ import annotations
 
-import itertools
 import os
 import stat
-from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-from keelfs.core.inode.protection import Permissions, lost_barriers
 from tests.kit.acl_text import ACCESS, to_text
 from tests.system.whole.model import Place
 from tests.system.whole.step import ROOT, Step
 from tests.system.whole.tree import Tree
+
+
+class _Permissions(NamedTuple):
+    uid: int
+    gid: int
+    mode: int
+    access: bytes
 
 
 def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
@@ -24,9 +28,7 @@ def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
     model, real = step.model.top / target, _permissions(step.top / target)
     if model.is_symlink():
         return
-    target_ancestors = [_permissions(step.model.top / directory) for directory in target.parents[:-1]]
-    allowed = {_permissions(model).copied_by(ROOT, barriers) for barriers in _barriers(tree, source, target_ancestors)}
-    assert real in allowed, f"{target} has {real}, not one of {allowed}"
+    assert real == _permissions(model) or _is_restricted(tree, source), f"{target} has {real}, not {_permissions(model)}"
     _require_no_gain(target, real, _permissions(model))
     os.chown(model, real.uid, real.gid)
     if real.access:
@@ -34,8 +36,9 @@ def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
     model.chmod(stat.S_IMODE(real.mode))
 
 
-def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> None:
-    """Check, independently of the product's rule, that a copy gains no permission and that its owner loses none."""
+def _require_no_gain(target: Place, copy: _Permissions, source: _Permissions) -> None:
+    """Check that a copy gains no permission, and that its owner loses none."""
+    assert (copy.uid, copy.gid) in ((source.uid, source.gid), (ROOT, source.gid)), target
     may_lose = 0o077 if copy.uid == source.uid else 0o077 | stat.S_ISUID | stat.S_ISGID
     assert (copy.mode | may_lose, copy.mode & source.mode) == (source.mode | may_lose, copy.mode), target
     assert bool(copy.access) == bool(source.access), target
@@ -44,28 +47,16 @@ def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> N
             assert entry in (before, before[:-3] + "---"), target
 
 
-def _barriers(tree: Tree, source: str, target_ancestors: list[Permissions]) -> Iterator[list[Permissions]]:
-    """Yield each possible list of barriers: the directories that protect the source but not the copy.
-
-    There can be several, because the model knows neither which hard link of a file counts, nor whether two directories with
-    equal permissions are the same directory.
-    """
-    for name, entry in tree.items():
-        if name == source or (entry.links > 1 and entry.first_name == tree[source].first_name):
-            directories = [tree[str(directory)] for directory in Place(name).parents]
-            source_ancestors = [
-                Permissions(*ancestor.owner, ancestor.mode, ancestor.xattrs.get(ACCESS, b"")) for ancestor in directories
-            ]
-            equal = set(source_ancestors) & set(target_ancestors)
-            for count in range(len(equal) + 1):
-                for same in itertools.combinations(equal, count):
-                    only_source, only_target = (
-                        [ancestor for ancestor in ancestors if ancestor not in same]
-                        for ancestors in (source_ancestors, target_ancestors)
-                    )
-                    yield lost_barriers(only_source, only_target, ROOT)
+def _is_restricted(tree: Tree, source: str) -> bool:
+    """Return whether a directory above some name of `source` keeps anybody out."""
+    names = [name for name, entry in tree.items() if name == source or entry.first_name == (tree[source].first_name or None)]
+    for directory in (tree[str(parent)] for name in names for parent in Place(name).parents):
+        acl = to_text(directory.xattrs[ACCESS]).split(",") if ACCESS in directory.xattrs else []
+        if directory.mode & 0o111 != 0o111 or not all(entry.endswith("x") for entry in acl):
+            return True
+    return False
 
 
-def _permissions(path: Path) -> Permissions:
+def _permissions(path: Path) -> _Permissions:
     info, has_acl = path.lstat(), ACCESS in os.listxattr(path, follow_symlinks=False)
-    return Permissions(info.st_uid, info.st_gid, info.st_mode, os.getxattr(path, ACCESS) if has_acl else b"")
+    return _Permissions(info.st_uid, info.st_gid, info.st_mode, os.getxattr(path, ACCESS) if has_acl else b"")

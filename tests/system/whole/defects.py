@@ -98,6 +98,34 @@ def resumes_in_any_history() -> None:
     defects.patch(change_reader, history=SimpleNamespace(compare=lambda txn, position: Standing.KNOWN))
 
 
+def clones_forget_directories() -> None:
+    """A clone keeps its permissions even if it leaves a directory that protected its source."""
+    from keelfs.core.tree import barriers
+
+    defects.patch(barriers, lost_barriers=lambda *arguments: [])
+
+
+def trash_forgets_directories() -> None:
+    """The trash gives users their files, even if a directory kept them away from the old place."""
+    from keelfs.core.inode import gates
+
+    defects.patch(gates, of_directory=lambda *arguments: None)
+
+
+def counts_each_link() -> None:
+    """A file counts again in a quota for each further name."""
+    from keelfs.core.space.links import LinkCounter
+
+    defects.patch(LinkCounter, count=lambda *arguments: None, recount=lambda *arguments, **options: 0)
+
+
+def overlooks_removed_files() -> None:
+    """The leader never tells the state that a removed file is open."""
+    from keelfs.metaserver.background.open_removals import OpenRemovals
+
+    defects.patch(OpenRemovals, _operation=lambda removals, ino: None)
+
+
 OWN: Final = {
     "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
     "moves-lose-times": (SERVER, moves_lose_times),
@@ -108,6 +136,10 @@ OWN: Final = {
     "keeps-one-more": (SERVER, keeps_one_more),
     "resumes-late": (SERVER, resumes_late),
     "resumes-in-any-history": (SERVER, resumes_in_any_history),
+    "clones-forget-directories": (SERVER, clones_forget_directories),
+    "trash-forgets-directories": (SERVER, trash_forgets_directories),
+    "counts-each-link": (SERVER, counts_each_link),
+    "overlooks-removed-files": (SERVER, overlooks_removed_files),
 }
 DEFECTS: Final = OWN | {name: (defect.where, defect.patch) for name, defect in defects.DEFECTS.items()}
 

@@ -47,7 +47,8 @@ class Backup(NamedTuple):
 class OpenFile:
     """A file that is open both on a mount and in the model.
 
-    While `is_dirty` is set, other mounts need not show its last write yet.
+    While `is_dirty` is set, other mounts need not show its last write yet. `directories` has descriptors of the model's
+    directories in which it has names, or had its last ones. `is_linkable` is set for a file from O_TMPFILE that never had one.
     """
 
     place: Place
@@ -55,6 +56,12 @@ class OpenFile:
     real: int
     modelled: int
     is_dirty: bool = False
+    is_linkable: bool = False
+    directories: list[int] = field(default_factory=list)
+
+    def close_in_model(self) -> None:
+        for fd in (self.modelled, *self.directories):
+            os.close(fd)
 
 
 @dataclass(slots=True)
@@ -96,6 +103,25 @@ class Model:
 
     def open_on(self, mount: str) -> list[OpenFile]:
         return [file for file in self.open_files if file.mount == mount]
+
+    def names_of(self, file: OpenFile) -> list[Place]:
+        ino = os.fstat(file.modelled).st_ino
+        return self.below(AREAS, lambda entry: entry.inode() == ino)
+
+    def follow_open_files(self) -> None:
+        """Note where the open files are, after a change that may have moved them."""
+        if self.open_files:
+            inodes = {os.fstat(file.modelled).st_ino for file in self.open_files}
+            places = self.below(AREAS, lambda entry: entry.inode() in inodes)
+            for file in self.open_files:
+                info = os.fstat(file.modelled)
+                if parents := [place.parent for place in places if os.path.samestat((self.top / place).lstat(), info)]:
+                    self.note_directories(file, parents)
+
+    def note_directories(self, file: OpenFile, directories: Iterable[Place]) -> None:
+        while file.directories:
+            os.close(file.directories.pop())
+        file.directories += [os.open(self.top / directory, os.O_PATH) for directory in directories]
 
     def remove(self, place: Place) -> None:
         shutil.rmtree(self.top / place)

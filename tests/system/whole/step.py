@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import errno
-import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeVar
 
-from jepsen.pods import COLLEAGUE, TEAM
+from jepsen.pods import COLLEAGUE
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User
 from tests.kit.waiting import wait_for
+from tests.system.whole.identities import acting_as
 from tests.system.whole.model import AREAS, Place, is_directory, is_file, volume_of
 from tests.system.whole.tree import difference, require_equal
 from tests.system.whole.world import RECOVERY_S, World
@@ -31,7 +29,6 @@ _SIZE_WEIGHTS: Final = (6, 6, 6, 3, 1)
 _ENTRIES_MAX: Final = 60  # an area with more gets no new names, so that comparisons stay quick
 _DEPTH_MAX: Final = 5
 _OPEN_FILE_PROBABILITY: Final = 0.3
-_LIBC: Final = ctypes.CDLL(None)
 
 
 class Skip(Exception):
@@ -129,6 +126,7 @@ class Step:
         status, result = outcome(self.call_for_real)
         assert status == expected_status, f"the mount gives {status}, and the model {expected_status}"
         assert result == expected_result, f"the result {difference(result, expected_result)}"
+        self.model.follow_open_files()
         return status == "success"
 
     def command(self, *words: object, done: str | None = None, is_logged: bool = True, asks_mount: bool = False) -> str:
@@ -164,27 +162,6 @@ class Step:
     def compare(self, place: Place, top: Path | None = None) -> None:
         """Require that this mount, or the one at `top`, shows a file or tree as the model has it."""
         require_equal((top or self.top) / place, self.model.tree(place))
-
-
-@contextlib.contextmanager
-def acting_as(user: int) -> Iterator[None]:
-    """Perform this thread's file operations as `user`, without root's capabilities."""
-    groups = os.getgroups()
-    _set_thread_groups([TEAM] if user == COLLEAGUE else groups)
-    _LIBC.setfsgid(user)
-    _LIBC.setfsuid(user)
-    try:
-        yield
-    finally:
-        _LIBC.setfsuid(os.geteuid())
-        _LIBC.setfsgid(os.getegid())
-        _set_thread_groups(groups)
-
-
-def _set_thread_groups(groups: Sequence[int]) -> None:
-    """Call setgroups(2) directly, because the C library would apply it to all threads."""
-    number = {"x86_64": 116, "aarch64": 159}[os.uname().machine]
-    assert _LIBC.syscall(number, len(groups), (ctypes.c_uint * len(groups))(*groups)) == 0
 
 
 def with_paths(top: Path, arguments: Sequence[object]) -> list[object]:

@@ -13,6 +13,7 @@ from tests.system.whole import defects, plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
 from tests.system.whole.verbs import (
+    access,
     backups,
     changelog,
     checks,
@@ -21,6 +22,7 @@ from tests.system.whole.verbs import (
     faults,
     files,
     policies,
+    quotas,
     rotation,
     sites,
     upkeep,
@@ -28,19 +30,55 @@ from tests.system.whole.verbs import (
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
+_SECRETS = (access.change_secrets, access.change_secrets, access.copy_and_restore_secrets)
+
 
 def test_each_fast_action_of_the_system_test_agrees_with_the_model(home: Path) -> None:
-    left_out = AT_THE_END + backups.SLOW + changelog.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
+    left_out = AT_THE_END + access.SLOW + backups.SLOW + changelog.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
     run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
     until_expiry = itertools.takewhile(lambda _: not run.count("expired by"), in_order(*[policies.expire] * 10))
-    run.play(itertools.chain(plan.each_once(verbs, 1, run.used), until_expiry))
+    until_judged = (round_ for round_ in in_order(*_SECRETS * 10, *[quotas.strain_quotas] * 10) if _has_work(run, round_))
+    run.play(itertools.chain(plan.each_once(verbs, 1, run.used), until_expiry, until_judged))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
     assert run.count("expired by")
+    assert _unseen_secrets(run) + _unseen_quotas(run) == []
+
+
+def _unseen_secrets(run: Run) -> list[str]:
+    """List the cases that the searches have not met, and so would pass whatever KeelFS does."""
+    cases = itertools.product((access.FOUND, access.WITHHELD), (access.LIVE, access.SNAPSHOTS, access.TRASH))
+    return [f"{title} {place}" for title, place in cases if not run.counts(title)[place]]
+
+
+def _unseen_quotas(run: Run) -> list[str]:
+    cases = ("of users", "of groups", quotas.WITH_LINKS, quotas.WITH_NAMELESS)
+    return [f"quotas {case}" for case in cases if not run.counts(quotas.COMPARED)[case]]
+
+
+def _has_work(run: Run, round_: plan.Round) -> bool:
+    return bool(_unseen_quotas(run) if round_.lanes[0][0].act is quotas.strain_quotas else _unseen_secrets(run))
 
 
 def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
     verbs = {verb.act: verb for verb in plan.VERBS}
     return [plan.Round(MOUNTS[0], [[verbs[act]]]) for act in acts]
+
+
+@pytest.mark.full
+def test_users_find_only_the_secrets_that_linux_gives_them(home: Path) -> None:
+    (run := Run(home, seed=2, watches_backups=False)).play(
+        in_order(*[*_SECRETS * 3, access.search_for_secrets, access.raid] * 3)
+    )
+    assert _unseen_secrets(run) == []
+    assert run.count(access.UNCHANGED)
+
+
+@pytest.mark.full
+def test_du_agrees_with_the_use_of_quotas(home: Path) -> None:
+    others = quotas.set_owner_quota, quotas.remove_open_file_without_trash, files.put_into_trash, commands.restore_from_trash
+    acts = [act for other in (*others, commands.clone, files.burst) for act in (files.create, other, quotas.strain_quotas)]
+    (run := Run(home, seed=2, watches_backups=False)).play(in_order(*acts * 3))
+    assert _unseen_quotas(run) == []
 
 
 @pytest.mark.full
@@ -75,7 +113,7 @@ def test_each_slow_policy_action_agrees_with_the_model(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_the_model_of_usage_allows_for_space_beyond_a_files_end(home: Path) -> None:
+def test_usage_counts_space_beyond_a_files_end(home: Path) -> None:
     """The small files of a burst are preallocated with FALLOC_FL_KEEP_SIZE."""
     (run := Run(home, seed=1, watches_backups=False)).play(in_order(*[files.burst] * 12, *[policies.compare_reports] * 4))
     assert run.count("compared in")
@@ -155,16 +193,24 @@ FINDINGS = {
     "keeps-one-more": ([policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
     "resumes-late": ([files.burst, changelog.read_changes, changelog.compare_readers], "the reader of .*rebuilt tree"),
     "resumes-in-any-history": ([backups.recover_from_old_node], "has seen lost changes, but is not refused"),
+    "clones-forget-directories": ([*_SECRETS, *[access.copy_and_restore_secrets] * 3], "the command reveals"),
+    "trash-forgets-directories": ([access.change_secrets] * 5, r"could never read on a local disk: .*/\.trash/"),
+    "counts-each-link": ([quotas.strain_quotas], r"the quota of \S+ has Use.*, but du gives"),
+    "overlooks-removed-files": (
+        [quotas.set_quota, quotas.remove_open_file_without_trash, quotas.strain_quotas],
+        r" has (Use\(.*?\)), but du gives \1, and with fstat",
+    ),
 }
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("defect", defects.OWN)
-def test_a_planted_defect_is_found(home: Path, defect: str) -> None:
+def test_a_planted_defect_is_found(home: Path, defect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Backups are replayed after each step only for the backup defect.
 
     This process does not have the planted defect, so with the other defects its replay would only fail with different digests.
     """
+    monkeypatch.setattr(quotas, "SETTLED_S", 20)  # a wrong count never settles
     acts, finding = FINDINGS[defect]
     with pytest.raises(Failure, match=finding):
         Run(home, seed=1, defect=defect, watches_backups=defect == "forgets-lost-backups").play(in_order(*acts * 10))

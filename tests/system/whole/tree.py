@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Final
 
 JUNCTION: Final = "attached"
+#: The directory that twin.py judges. The model does not have it.
+GUARDED: Final = "guarded"
 #: The prefix of the names of mount points.
 MOUNTED: Final = "mounted-"
 #: Verbs set only times before this one. Later ones come from a clock, and so differ between the model and a volume.
@@ -37,7 +39,7 @@ Tree = dict[str, Entry]
 
 
 def scan(top: Path) -> Tree:
-    """Read a tree or a single file. It leaves out junctions and mount points."""
+    """Read a tree or a single file. It leaves out junctions, mount points and GUARDED."""
     tree: Tree = {}
     first_names: dict[int, str] = {}
 
@@ -50,7 +52,7 @@ def scan(top: Path) -> Tree:
         if stat.S_ISDIR(info.st_mode):
             tree[name] = Entry(*attributes)
             for child in sorted(os.listdir(path)):
-                if child != JUNCTION and not child.startswith(MOUNTED):
+                if child not in (JUNCTION, GUARDED) and not child.startswith(MOUNTED):
                     visit(os.path.normpath(f"{name}/{child}"))
         else:
             data = os.fsencode(path.readlink()) if stat.S_ISLNK(info.st_mode) else _read(path)

@@ -40,7 +40,8 @@ from tests.system.whole.listed_backups import ListedBackups
 from tests.system.whole.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
 from tests.system.whole.readers import Reader
 from tests.system.whole.submounts import Submounts
-from tests.system.whole.tree import JUNCTION
+from tests.system.whole.tree import GUARDED, JUNCTION
+from tests.system.whole.twin import Twin
 
 #: The mounts on which programs work: one with takeover, and one without.
 HELD, PLAIN = MOUNTS = ("held", "plain")
@@ -56,7 +57,8 @@ _MNT_FORCE: Final = 1
 #: Longer than any pause, but still short, because a new leader removes nothing until the session of a killed mount has expired.
 _SESSION_TTL: Final = ("--session-ttl", "30s")
 #: Longer than all the time that a run skips.
-_TRASH: Final = ("--trash-days", 30)
+TRASH_DAYS: Final = 30
+_TRASH: Final = ("--trash-days", TRASH_DAYS)
 
 
 class World:
@@ -78,6 +80,7 @@ class World:
         self.cluster = Cluster(home, 3, _SESSION_TTL, env=env, groups=len(GROUPS))
         self.mirror = _mirror_at(home / "mirror")
         self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
+        self.twin = Twin(home / "twin")
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
         self.readers: list[Reader] = []
@@ -124,6 +127,10 @@ class World:
             for area in AREAS[::2]:
                 pods.share(top / area)
                 (top / area).chmod(0o2777)
+        for top in (self.twin.top, self.home / HELD / GUARDED):
+            top.mkdir(parents=True)
+            top.chmod(0o777)
+        self.cluster.keelfs("policy", "set", self.home / HELD / GUARDED, "exempt", "--yes")
         self.cluster.mount(FAR, url=self.mirror.url)
 
     def _start_volumes(self) -> None:
@@ -159,9 +166,11 @@ class World:
             for submounts in self.submounts.values():
                 submounts.close()
             for file in self.model.open_files:
-                os.close(file.modelled)
+                file.close_in_model()
                 with contextlib.suppress(OSError):  # its mount is aborted
                     os.close(file.real)
+            if not self.cluster.mounts:
+                self.mirror.stop()  # the nodes would wait for its streams to end
 
     # -- mounts ----------------------------------------------------------------------------------------------------------------
 
@@ -213,7 +222,7 @@ class World:
     def close_files(self, files: Iterable[OpenFile]) -> None:
         for file in list(files):
             self.model.open_files.remove(file)
-            os.close(file.modelled)
+            file.close_in_model()
             os.close(file.real)
 
     # -- servers ---------------------------------------------------------------------------------------------------------------

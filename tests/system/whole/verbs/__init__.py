@@ -11,6 +11,7 @@
 """
 
 from tests.system.whole.verbs import (
+    access,
     backups,
     changelog,
     checks,
@@ -20,12 +21,14 @@ from tests.system.whole.verbs import (
     files,
     grpc_calls,
     policies,
+    quotas,
     rotation,
     sites,
     upkeep,
 )
 
 __all__ = [
+    "access",
     "backups",
     "changelog",
     "checks",
@@ -35,6 +38,7 @@ __all__ = [
     "files",
     "grpc_calls",
     "policies",
+    "quotas",
     "rotation",
     "sites",
     "upkeep",

@@ -8,12 +8,15 @@ from pathlib import Path
 from typing import Final
 
 from tests.kit.waiting import wait_for
+from tests.system.whole.identities import acting_as
 from tests.system.whole.model import AREAS, VOLUMES
 from tests.system.whole.plan import Kind, verb
-from tests.system.whole.step import USER, Step, acting_as
+from tests.system.whole.step import USER, Step
 from tests.system.whole.tree import require_equal
+from tests.system.whole.verbs.access import search_for_secrets
 from tests.system.whole.verbs.changelog import compare_readers
 from tests.system.whole.verbs.files import compare_open_file
+from tests.system.whole.verbs.quotas import compare_quotas
 from tests.system.whole.world import FAR, MOUNTS, RECOVERY_S
 
 
@@ -82,7 +85,15 @@ def fsck(step: Step) -> None:
 
 
 #: The verbs that `final_check` includes.
-AT_THE_END: Final = (compare_readers, compare_warm_mounts, compare_fresh_mount, compare_mirror, fsck)
+AT_THE_END: Final = (
+    compare_readers,
+    compare_warm_mounts,
+    compare_quotas,
+    compare_fresh_mount,
+    compare_mirror,
+    search_for_secrets,
+    fsck,
+)
 
 
 def final_check(step: Step) -> None:

@@ -6,7 +6,9 @@ import errno
 import json
 import os
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from tests.kit.waiting import wait_for
@@ -112,6 +114,7 @@ def restore_from_trash(step: Step) -> None:
     step.command("trash", "restore", location, place.name, done="nothing", asks_mount=_asks_mount(step, location))
     step.model.trashed.remove(place)
     (step.model.trash / place.name).rename(step.model.top / place)
+    step.model.follow_open_files()
     step.compare(place)
 
 
@@ -137,10 +140,14 @@ def empty_trash(step: Step) -> None:
     """Empty the trash of all volumes, so that the data of removed files is deleted from the store."""
     step.world.sync(MOUNTS)
     step.log("of all volumes")
-    for top in VOLUMES.values():
-        for owner in (step.top / top / ".trash").glob("*/*"):
-            for entry in owner.iterdir():
-                shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+
+    def empty(owner: Path) -> None:
+        for entry in owner.iterdir():
+            shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+
+    with ThreadPoolExecutor(8) as pool:  # each removal waits for the servers, and Linux makes one at a time in a directory
+        list(pool.map(empty, [owner for top in VOLUMES.values() for owner in (step.top / top / ".trash").glob("*/*")]))
+    step.world.twin.removed.clear()
     while step.model.trashed:
         (step.model.trash / step.model.trashed.pop().name).unlink()
 
@@ -179,4 +186,5 @@ def exceed_quota(step: Step) -> None:
     used_after = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
     assert used_after <= limit, f"{used_after} bytes are used, with a quota of {limit}"
     step.command("quota", *step.pick([("unset", area), ("set", area, "--bytes", "100GiB")]))
+    step.model.ages.note(step.model.top / area_of(file)).has_quota = False
     step.call(files.write, file, data, offset, user=ROOT)

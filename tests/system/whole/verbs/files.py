@@ -318,7 +318,7 @@ def remove_xattr(step: Step) -> None:
 # -- descriptors that stay open, also when their file is renamed or removed ----------------------------------------------------
 
 
-def _open_file(step: Step) -> OpenFile:
+def some_open_file(step: Step) -> OpenFile:
     if not step.model.open_on(step.mount):
         keep_open(step)
     file = step.pick(step.model.open_on(step.mount))
@@ -328,22 +328,27 @@ def _open_file(step: Step) -> OpenFile:
 
 @verb(Kind.FILES, weight=6)
 def keep_open(step: Step) -> None:
+    hold(step, step.file(), os.O_RDWR | step.pick([0, 0, os.O_APPEND]))
+
+
+def hold(step: Step, place: Place, flags: int) -> OpenFile:
     """Open a file and keep it open. If the mount has too many open files, close the oldest."""
-    place, flags = step.file(), os.O_RDWR | step.pick([0, 0, os.O_APPEND])
     step.log(f"{place} with flags {flags:#o}")
     step.world.close_files(step.model.open_on(step.mount)[: 1 - _OPEN_FILES_MAX])
-    real, modelled = (os.open(top / place, flags) for top in (step.top, step.model.top))
-    step.model.open_files.append(OpenFile(place, step.mount, real, modelled))
+    real, modelled = (os.open(top / place, flags, 0o666) for top in (step.top, step.model.top))
+    step.model.open_files.append(file := OpenFile(place, step.mount, real, modelled))
+    step.model.follow_open_files()
+    return file
 
 
 @verb(Kind.FILES, weight=10)
 def read_open_file(step: Step) -> None:
-    compare_open_file(step.world, _open_file(step))
+    compare_open_file(step.world, some_open_file(step))
 
 
 @verb(Kind.FILES, weight=15)
 def write_open_file(step: Step) -> None:
-    file, data, offset = _open_file(step), step.data(), step.size()
+    file, data, offset = some_open_file(step), step.data(), step.size()
     step.log(f"{len(data)} bytes at {offset}")
     file.is_dirty = True
     assert os.pwrite(file.real, data, offset) == os.pwrite(file.modelled, data, offset)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import stat
 from collections import Counter
@@ -16,7 +15,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from tests.kit.real.bursts import PREALLOCATED_BYTES
 from tests.kit.waiting import wait_for
 from tests.system.whole import expiry
 from tests.system.whole.ages import DAY_NS, SKIP_NS
@@ -386,26 +384,17 @@ def _compare_find(step: Step, directory: Place, conditions: Conditions) -> None:
 
 
 def _compare_usage(step: Step, area: Place) -> None:
-    """Compare `keelfs usage` with the model.
-
-    The model gives only bounds for the bytes, because file systems allocate space differently. Any file may be a clone of one
-    that a burst has preallocated beyond its end, and the model's copies do not show that.
-    """
+    """Compare `keelfs usage` with the files of the model, and with the blocks that `stat` shows for them on the mount."""
     model, (by, key) = step.model, step.pick([("user", "st_uid"), ("group", "st_gid")])
-    inodes = {(model.top / place).lstat().st_ino: model.top / place for place in (area, *model.below([area]))}
-    counts, min_bytes, max_bytes = Counter[int](), Counter[int](), Counter[int]()
-    for path in inodes.values():
-        owner, data = getattr(path.lstat(), key), path.read_bytes() if is_regular(path) else b""
-        counts[owner] += not path.is_dir()
-        min_bytes[owner] += len(data) - data.count(0)
-        has_extra_block = path.is_symlink() or bool(os.listxattr(path))
-        allocated = max(len(data), PREALLOCATED_BYTES) if is_regular(path) else 0
-        max_bytes[owner] += (math.ceil(allocated / 4096) + has_extra_block) * 4096
+    inodes = {(model.top / place).lstat().st_ino: place for place in (area, *model.below([area]))}
+    counts, sizes = Counter[int](), Counter[int]()
+    for place in inodes.values():
+        info = (model.top / place).lstat()
+        counts[getattr(info, key)] += not stat.S_ISDIR(info.st_mode)
+        sizes[getattr(info, key)] += 512 * (step.top / place).lstat().st_blocks
     rows = json.loads(step.command("usage", step.target(area), "--by", by, "--json"))["rows"]
     assert Counter({row["id"]: row["files"] for row in rows}) == counts, f"usage has {rows}, and the model {counts} files"
-    assert all(min_bytes[row["id"]] <= row["bytes"] <= max_bytes[row["id"]] for row in rows), (
-        f"usage has {rows}, not {min_bytes} to {max_bytes}"
-    )
+    assert Counter({row["id"]: row["bytes"] for row in rows}) == sizes, f"usage has {rows}, and stat {sizes} bytes"
     model.tally["compared in"]["usage"] += counts.total()
 
 
