@@ -3,24 +3,76 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Sequence
+import contextlib
+from collections.abc import AsyncIterator, Container, Sequence
 from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
-from keelfs.core.errors import FsError
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import Ino, Inode
 from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas, unnamed
+from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
+from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.raft.errors import ReplicationError
 
 _SPLIT_PAGE: Final = 50
 MOVES_STEP: Final = 100
 _LEVELS_STEP: Final = 1000
+_TRASH_LEVELS: Final = 3  # hours, owners, entries
+
+
+class EarlierTrees:
+    """Frees the owners who get a quota after their trees have gone to the trash."""
+
+    def __init__(self, txn: ReadTxn, writes: Writes, share: BackgroundShare) -> None:
+        self._txn = txn
+        self._writes = writes
+        self._share = share
+        self._volumes: set[int] = set()  # a set, so that a script with many quotas causes few walks
+        self._wake = asyncio.Event()
+
+    @property
+    def handlers(self) -> Handlers:
+        return {ops.SetQuota: self._on_quota_set}
+
+    def _on_quota_set(self, item: Item, _: Result) -> None:
+        assert isinstance(item.op, ops.SetQuota)
+        if item.op.kind != ops.QUOTA_DIRECTORY:
+            self._volumes.add(item.op.volume)
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Walk the trash of each volume whose owners get quotas, until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._volumes:
+                with contextlib.suppress(CorruptState, ReplicationError):  # the files then count until they expire
+                    if (found := trash.of_volume(self._txn, self._volumes.pop())) is not None:
+                        async for top in _directories(self._txn, found.ino, _TRASH_LEVELS):
+                            await free_owners(self._txn, self._writes, self._share, top)
+
+
+async def _directories(txn: ReadTxn, directory: int, levels: int) -> AsyncIterator[int]:
+    """The directories that are exactly `levels` below this one."""
+    after = 0
+    while after >= 0:
+        entries, after = listing_page(txn, directory, after, _SPLIT_PAGE)
+        for ino in [entry.inode.ino for entry in entries if entry.inode is not None and entry.inode.is_dir]:
+            if levels == 1:
+                yield ino
+            else:
+                async for below in _directories(txn, ino, levels - 1):
+                    yield below
+        await asyncio.sleep(0)
 
 
 async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, top: int) -> None:

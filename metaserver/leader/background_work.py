@@ -19,6 +19,7 @@ from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
+from keelfs.metaserver.background.trashed_trees import EarlierTrees
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.mark_watch import MarkWatch
@@ -79,6 +80,7 @@ class BackgroundWork:
         self.open_removals: Final = OpenRemovals(
             store, writes, tables.open_files, self.orphans, share, tables.reservations.unlimited
         )
+        self.earlier_trees: Final = EarlierTrees(store, writes, share)
         tables.open_files.on_free = self._on_free
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes: Final = Deletes(
@@ -99,6 +101,7 @@ class BackgroundWork:
             tasks.start("marks", self.marks.run)
         tasks.start("reaper", self.orphans.run)
         tasks.start("open removed files", self.open_removals.run)
+        tasks.start("trees in the trash", self.earlier_trees.run)
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
         tasks.start(

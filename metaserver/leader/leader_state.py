@@ -162,6 +162,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.leasing.admission.renames,
             self.background.orphans,
             self.background.open_removals,
+            self.background.earlier_trees,
             self.background.sweeper,
             self.background.deletes,
             self.tables.reservations,

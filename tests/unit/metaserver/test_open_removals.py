@@ -8,6 +8,8 @@ import pytest
 
 from keelfs.core import entry as ops
 from keelfs.core import keys
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -67,3 +69,20 @@ async def test_nothing_is_logged_for_closed_files_or_without_limits(tmp_path, mo
         await until(lambda: not is_counted(harness, still_open))
         counts = [op for op in logged if isinstance(op, ops.CountRemoved)]
         assert counts == [ops.CountRemoved(still_open, True), ops.CountRemoved(still_open, False)]
+
+
+async def test_a_new_quota_of_a_group_leaves_out_a_tree_that_is_already_in_the_trash(tmp_path):
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await harness.make_volume(trash_days=1)
+        peer = await harness.peer()
+        directory = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"tree", mode=0o755)))
+        inside, outside = ino_of(await peer.create(b"file", directory)), ino_of(await peer.create(b"file"))
+        for ino in (inside, outside):
+            assert not (await peer.change(setattr=pb.SetAttr(ino=ino, valid=ops.SetAttrValid.GID, gid=7))).errno
+        await peer.send(pb.ClientFrame(released=[inside, outside]))
+        assert (await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/tree"))).kept
+        group = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_GROUP, number=7)
+        assert (await stub.GetQuota(group)).files == 2
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=group, bytes=SIZE))
+        await until(lambda: find(harness.server.store, inside).flags & TRASHED)
+        assert (await stub.GetQuota(group)).files == 1
