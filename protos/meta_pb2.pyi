@@ -150,6 +150,30 @@ SNAPSHOT_SCOPE_TASK: SnapshotScope.ValueType  # 2
 """For a task of the service, while that reads it."""
 Global___SnapshotScope: _TypeAlias = SnapshotScope  # noqa: Y015
 
+class _Overdraft:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OverdraftEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Overdraft.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    OVERDRAFT_IMPOSSIBLE: _Overdraft.ValueType  # 0
+    """The cluster's format refuses such a commit."""
+    OVERDRAFT_POSSIBLE: _Overdraft.ValueType  # 1
+    """It is stored and charged."""
+    OVERDRAFT_EXCESSIVE: _Overdraft.ValueType  # 2
+    """It is stored and charged, but the client's identity is far beyond a quota. The client should stop the programs that add more."""
+
+class Overdraft(_Overdraft, metaclass=_OverdraftEnumTypeWrapper):
+    """Whether accepted data can be stored beyond a file's quotas."""
+
+OVERDRAFT_IMPOSSIBLE: Overdraft.ValueType  # 0
+"""The cluster's format refuses such a commit."""
+OVERDRAFT_POSSIBLE: Overdraft.ValueType  # 1
+"""It is stored and charged."""
+OVERDRAFT_EXCESSIVE: Overdraft.ValueType  # 2
+"""It is stored and charged, but the client's identity is far beyond a quota. The client should stop the programs that add more."""
+Global___Overdraft: _TypeAlias = Overdraft  # noqa: Y015
+
 @_typing.final
 class ClientFrame(_message.Message):
     """What a client sends. A stream's first frame has only `attach`, `standby`, `link` or `tunnel`."""
@@ -4564,7 +4588,7 @@ class Response(_message.Message):
     UNKNOWN_MARKS_FIELD_NUMBER: _builtins.int
     MARK_TURN_FIELD_NUMBER: _builtins.int
     LAST_CHANGE_FIELD_NUMBER: _builtins.int
-    OVERDRAFT_BYTES_FIELD_NUMBER: _builtins.int
+    OVERDRAFT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The ID of the request."""
     errno: _builtins.int
@@ -4643,8 +4667,8 @@ class Response(_message.Message):
     """Whether the client should record the volume's position."""
     last_change: _builtins.int
     """The highest Request.last_change of the session that has taken effect."""
-    overdraft_bytes: _builtins.int
-    """For a ReserveQuota that needs nothing: how many bytes the client may accept from mappings without a reservation."""
+    overdraft: Global___Overdraft.ValueType
+    """For a ReserveQuota that needs nothing and gets nothing."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
         """A page of a directory."""
@@ -4772,11 +4796,11 @@ class Response(_message.Message):
         unknown_marks: _abc.Iterable[_builtins.bytes] | None = ...,
         mark_turn: Global___MarkTurn.ValueType = ...,
         last_change: _builtins.int = ...,
-        overdraft_bytes: _builtins.int = ...,
+        overdraft: Global___Overdraft.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "last_change", b"last_change", "lease", b"lease", "lock", b"lock", "losses", b"losses", "mark_position", b"mark_position", "mark_turn", b"mark_turn", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "overdraft_bytes", b"overdraft_bytes", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unknown_marks", b"unknown_marks", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "applied", b"applied", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "last_change", b"last_change", "lease", b"lease", "lock", b"lock", "losses", b"losses", "mark_position", b"mark_position", "mark_turn", b"mark_turn", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_cookie", b"next_cookie", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "overdraft", b"overdraft", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unknown_marks", b"unknown_marks", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -494,7 +494,7 @@ async def _open_program(ctx: RouteContext, ino: int, opening: Opened | Awaitable
 
 
 def _read(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
-    return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags, caller.pid)
+    return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags & ~os.O_DIRECT | r.is_direct * os.O_DIRECT, caller.pid)
 
 
 def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:

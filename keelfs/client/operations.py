@@ -260,7 +260,7 @@ class IoOperations(Protocol):
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         """Read from a file. `flags` are the descriptor's O_* flags now, if known: F_SETFL may have changed them.
 
-        `pid` is the reading thread, or 0.
+        They have O_DIRECT only if this read bypasses the page cache. `pid` is the reading thread, or 0.
         """
 
     def write(

@@ -184,8 +184,8 @@ class LeaderAuthority(Authority):
                 raise FsError(errno.EAGAIN, "a removed file has been closed, and its quota is about to be freed") from refusal
             raise
 
-    def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
-        return self.tables.overdrafts.left_for_mappings(session, inode)
+    def overdraft_of(self, session: LiveSession, inode: Inode) -> meta_pb2.Overdraft.ValueType:
+        return self.tables.overdrafts.overdraft_of(session, inode)
 
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)

@@ -4,10 +4,9 @@ A client says itself that a change is accepted. So the leader adds up each ident
 account. The debt ends when the account has room again. Data that was reserved in the account is no debt, because the leader has
 promised that room, even if a limit was lowered since.
 
-As a debt grows, the identity is stopped in three steps. Ordinary writes need none of them, because they get no reservation.
+As a debt grows, the identity is stopped in two steps. Ordinary writes need none of them, because they get no reservation.
 
-    EXTENDING_MAX   truncate(2) extends no file in the account, so that programs cannot prepare further mappings
-    MAPPED_MAX      its mounts may accept no more pages of mappings there
+    EXTENDING_MAX   truncate(2) extends no file in the account, and its mounts stop the programs that fill mappings there
     CLAIMED_MAX     with a restricted grant, its changes are checked like those that are not accepted
 """
 
@@ -36,8 +35,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
 
 EXTENDING_MAX: Final = 256 << 20
-MAPPED_MAX: Final = 2 << 30
-#: The distance from MAPPED_MAX is for pages that a mount has accepted, and not committed yet.
+#: The distance from EXTENDING_MAX is for the dirty pages in kernels and mounts, which arrive after their programs are stopped.
 CLAIMED_MAX: Final = 4 << 30
 #: An identity with debts in more accounts than this has the further ones in _OTHERS.
 ACCOUNTS_MAX: Final = 256
@@ -108,9 +106,11 @@ class Overdrafts:
 
     # --- mappings ---
 
-    def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
-        """Return how many bytes a mount may accept from a file's mappings without a reservation."""
-        return max(MAPPED_MAX - self._debt_in(session, inode), 0) if formats.of_state(self._txn) >= overdraft.SINCE else 0
+    def overdraft_of(self, session: LiveSession, inode: Inode) -> meta_pb2.Overdraft.ValueType:
+        """Return what a mount must know about the pages of a file's mappings for which it has no reservation."""
+        if formats.of_state(self._txn) < overdraft.SINCE:
+            return meta_pb2.OVERDRAFT_IMPOSSIBLE
+        return meta_pb2.OVERDRAFT_EXCESSIVE if self._debt_in(session, inode) > EXTENDING_MAX else meta_pb2.OVERDRAFT_POSSIBLE
 
     def refusal_to_extend(self, session: LiveSession, op: SetAttr) -> FsError | None:
         """Return the error for a truncation that would make room for a mapping in a far overdrawn account, or None."""

@@ -102,9 +102,9 @@ class Authority:
         """Reserve quota for a session, as Reservations.reserve does. By default, none."""
         return 0, 0
 
-    def left_for_mappings(self, session: LiveSession, inode: Inode) -> int:
-        """Return how far mappings may overdraw, as Overdrafts.left_for_mappings does. By default, not at all."""
-        return 0
+    def overdraft_of(self, session: LiveSession, inode: Inode) -> meta_pb2.Overdraft.ValueType:
+        """Return whether mappings may overdraw, as Overdrafts.overdraft_of does. By default, they may not."""
+        return meta_pb2.OVERDRAFT_IMPOSSIBLE
 
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         """Take back reserved quota, as Reservations.give_back does. By default, do nothing."""
@@ -491,8 +491,9 @@ def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, request
     _require_writable(query, message.ino)
     inode = _require_own(session, reads.getattr(query.txn, message.ino))
     pool, granted = query.authority.reserve(session, inode, message)
-    left = query.authority.left_for_mappings(session, inode) if pool and not (message.needed or granted) else 0
-    stream.frame.responses.add(id=request.id, pool=pool, granted_bytes=granted, overdraft_bytes=left)
+    is_asked = pool and not (message.needed or granted)
+    overdraft = query.authority.overdraft_of(session, inode) if is_asked else meta_pb2.OVERDRAFT_IMPOSSIBLE
+    stream.frame.responses.add(id=request.id, pool=pool, granted_bytes=granted, overdraft=overdraft)
 
 
 def _return_quota(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:

@@ -11,7 +11,8 @@
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
 - The pages of a mapping arrive after the program has written them, so they are accepted even if a quota is full. From then on,
-  a page fault in a hole fails, and the program gets SIGBUS as on a full tmpfs. read(2) never fails for a quota.
+  a page fault in a hole fails, and the program gets SIGBUS as on a full tmpfs. read(2) does not fail for a quota, with one
+  exception: see `_read_unless_overdrawn`.
 """
 
 from __future__ import annotations
@@ -371,7 +372,7 @@ class FileIo:
     def read(
         self, ino: int, fh: int, offset: int, size: int, flags: int | None = None, pid: int = 0
     ) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
-        if self._reservation.overdrafts and pid and fh & os.O_ACCMODE == os.O_RDWR:
+        if self._reservation.overdrafts and fh & os.O_ACCMODE == os.O_RDWR and not (flags or 0) & os.O_DIRECT:
             return self._read_unless_overdrawn(ino, fh, offset, size, flags, pid)
         file = self._files.get(ino)
         if file is None or file.stale or not file.is_read:
@@ -400,12 +401,23 @@ class FileIo:
     ) -> Sequence[Buffer]:
         """Read, but refuse a page fault that would let a mapping overdraw a quota further.
 
-        If that READ only reads ahead, the kernel repeats it for the one page that it needs.
+        A fault's READ has the handle that was mapped. A write-back has any mapped handle of the file (fuse_write_file_get).
+        If the READ may as well be from read(2), it is refused only once the overdraft is excessive, and only in a file whose
+        mappings have added to it. Nothing else could stop the program, and its pages must not be dropped.
+
+        After a READ of several pages has failed, the kernel asks for the one that it needs. So data can always be read.
         """
         pieces = await self._read(ino, fh, offset, size, flags)
         file = self._files.get(ino)
-        has_holes = file is not None and (length := min(size, file.size - offset)) > 0 and file.data.growth(offset, length)
-        if has_holes and await page_faults.is_in_writable_mapping(pid, ino) and await self._reservation.is_overdrawn(ino):
+        if file is None or (length := min(size, file.size - offset)) <= 0:
+            return pieces
+        hole_bytes = file.data.growth(offset, length) or 0
+        if hole_bytes < min(length, PAGE_BYTES):
+            return pieces
+        is_fault = await page_faults.is_in_writable_mapping(pid, ino)
+        # Without flags, a direct read shows only in the handle.
+        is_suspect = is_fault is None and file.has_overdrawn and (flags is not None or not flags_of(fh) & os.O_DIRECT)
+        if (is_fault or is_suspect) and await self._reservation.is_overdrawn(ino, excessively=is_suspect):
             raise FsError(errno.EDQUOT, "a mapping has exceeded the quota")
         return pieces
 

@@ -85,6 +85,7 @@ class OpenFile:
     # writing
     clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
     may_be_mapped: bool = False  # it has had a handle that allows a shared, writable mapping
+    has_overdrawn: bool = False  # pages of a mapping were accepted although they exceed a quota
     queued_writes: int = 0  # writes that wait to enter the buffer
     committed_version: int = 0  # the data_version that this mount's last commit returned
     losses: int = 0  # how often writes could not be stored

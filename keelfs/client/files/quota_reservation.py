@@ -7,7 +7,7 @@ If the volume has no limits, `limited` is false, and a write checks nothing else
 Rules
  - If a reservation is wrong or missing, the commit takes the usage beyond the limit (core/overdraft.py). The leader then
    announces the limits again. After each announcement, the mount returns its unused quota, and so asks before its next write.
- - The pages of a mapping cannot be refused any more. Those that do not fit *overdraw* their pool, as far as the leader allows.
+ - The pages of a mapping cannot be refused any more. Those that do not fit *overdraw* their pool.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.
@@ -20,6 +20,7 @@ Rules
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -49,7 +50,7 @@ PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
 _RETRY: Final = RetryPolicy(0.01, 0.2)  # while other mounts are asked to return quota
 GIVE_UP_S: Final = 10.0
-#: How much mappings may overdraw before the mount asks the leader again.
+#: How much mappings may overdraw before the mount commits, and asks the leader again.
 OVERDRAFT_STEP: Final = 8 << 20
 
 
@@ -189,29 +190,38 @@ class QuotaReservation:
     async def accept_mapped(self, file: OpenFile, offset: int, length: int) -> bool:
         """Take quota for all these pages of a mapping, or overdraw. Return whether that has begun a new step of an overdraft.
 
-        The caller holds `file.exclusive`. Raises EDQUOT or ENOSPC only if the leader allows no overdraft.
+        The caller holds `file.exclusive`. Raises EDQUOT or ENOSPC only in a cluster whose format cannot store the pages. They
+        would make the commit of the file's other data fail too.
         """
         share, growth = self._shares.get(file.ino), file.data.growth(offset, length)
         if share is not None and growth and growth <= self.overdrafts.get(share.pool.number, 0):
             self.overdrafts[share.pool.number] -= growth
+            file.has_overdrawn = True
             return False
+        if share is not None and growth and share.pool.number in self.overdrafts:
+            # The leader counts only commits. Without this one, a fast program would be gigabytes ahead of it.
+            with contextlib.suppress(FsError):  # the data stays dirty, and the next flush reports the error
+                await file.store()
         try:
             await self.reserve_for(file, offset, length, may_be_short=False)
         except FsError as refusal:
             # After any other error the limits are unknown, which is no reason to drop the pages.
             if refusal.errno not in (errno.EDQUOT, errno.ENOSPC) or (answer := await self._ask_about(file.ino)) is None:
                 return False
-            self._take_partial(file, offset, length)
-            self.overdrafts[answer.pool] = min(answer.overdraft_bytes, OVERDRAFT_STEP)
-            if not answer.overdraft_bytes:
+            if answer.overdraft == pb.OVERDRAFT_IMPOSSIBLE:
+                self.overdrafts[answer.pool] = 0
                 raise
+            self._take_partial(file, offset, length)
+            self.overdrafts[answer.pool], file.has_overdrawn = OVERDRAFT_STEP, True
             return True
         return False
 
-    async def is_overdrawn(self, ino: int) -> bool:
+    async def is_overdrawn(self, ino: int, *, excessively: bool = False) -> bool:
         """Whether mappings have overdrawn a file's pool, and its limits certainly have no room yet."""
         answer = await self._ask_about(ino, STEP_MIN)
-        return answer is not None and answer.pool in self.overdrafts
+        if answer is None or answer.pool not in self.overdrafts:
+            return False
+        return not excessively or answer.overdraft == pb.OVERDRAFT_EXCESSIVE
 
     async def _ask_about(self, ino: int, wanted_bytes: int = 0) -> pb.Response | None:
         """Ask for a file's pool, and for quota if some is free. Return None if there is no answer, or no limit."""

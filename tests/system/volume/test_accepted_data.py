@@ -11,12 +11,16 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import fsspec
 import pytest
 
 from keelfs import Volume
 from keelfs.base.exit_codes import ExitCode
+from tests.kit.real import small_overdrafts
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.file_calls import name_file
+from tests.kit.real.gateways import Gateway, Keys
+from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.pod_traits import Trait
 from tests.kit.waiting import DEADLINE_S, wait_for
 
@@ -37,6 +41,12 @@ for at in range(size):
     pages[at << 20 : at + 1 << 20] = b"m" * (1 << 20)
     print(at + 1, flush=True)
 """
+#: Like FILL, but the page faults happen in a system call, which fails with EFAULT.
+FILL_BY_READING = FILL.replace(
+    'pages[at << 20 : at + 1 << 20] = b"m" * (1 << 20)',
+    'source = os.memfd_create("m"); os.write(source, b"m" * (1 << 20)); view = memoryview(pages)[at << 20 : at + 1 << 20]\n'
+    "    assert os.preadv(source, [view], 0) == 1 << 20; os.close(source)",
+)
 
 
 @pytest.fixture
@@ -61,9 +71,9 @@ def used(path: Path) -> int:
     return int(json.loads(keelfs("quota", "get", path, "--json").stdout)["bytes_used"])
 
 
-def fill(path: Path, size_mib: int, read_mib: int = 0) -> tuple[int, int]:
+def fill(path: Path, size_mib: int, read_mib: int = 0, program: str = FILL) -> tuple[int, int]:
     """Run FILL. Return its exit code, and the MiB that it has written."""
-    command = [sys.executable, "-c", FILL, path, str(size_mib), str(read_mib)]
+    command = [sys.executable, "-c", program, path, str(size_mib), str(read_mib)]
     process = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
     return process.returncode, len(process.stdout.split())
 
@@ -106,6 +116,38 @@ def test_a_mapping_of_a_huge_file_gets_sigbus_and_loses_nothing(here: Path, ther
     assert fill(there / "g", 64)[0] != 0
     limit(here, "--bytes", "1TiB")
     assert fill(there / "h", 8) == (0, 8)
+
+
+@pytest.mark.parametrize("kind", ["unseen", "pod", "pyfuse3", "system call"])
+def test_a_mapping_whose_faults_cannot_be_recognized_is_stopped_and_loses_nothing(home: Path, kind: str) -> None:
+    """Regression: its pages were dropped beyond a bound, and the program exited with 0."""
+    options = ("--driver", kind) if kind == "pyfuse3" and pytest.importorskip("pyfuse3") else ()
+    traits = {"unseen": Trait.UNSEEN, "pod": Trait.UNSEEN | Trait.TOKEN}.get(kind, Trait.NONE)
+    with Cluster(home) as cluster:
+        cluster.server.patch = small_overdrafts.__name__
+        cluster.start()
+        whole = cluster.mount("whole", traits=Trait.NONE) / "d"
+        whole.mkdir(0o777)
+        cluster.keelfs("token", "create", f"{cluster.url}/d", "--ttl=1d", "--out", home / "claim.token")
+        top = cluster.mount("blind", *options, traits=traits, url=f"{cluster.url}/d")
+        limit(whole)
+        with open(top / "f", "w+b", buffering=0) as mapped, open(top / "other", "w+b", buffering=0) as other:
+            other.truncate(MIB)
+            code, written_mib = fill(top / "f", 768, program=FILL_BY_READING if kind == "system call" else FILL)
+            assert code == (1 if kind == "system call" else -signal.SIGBUS)
+            os.fsync(mapped.fileno())
+            assert used(whole) >= written_mib * MIB > 4 * MIB
+            assert other.read() == bytes(MIB)
+            with open(whole / "f", "rb") as stored, open(top / "f", "rb", buffering=0) as reader:
+                for _ in range(written_mib):
+                    assert stored.read(MIB) == mapped.read(MIB) == b"m" * MIB
+                assert os.pread(reader.fileno(), MIB, 700 * MIB) == bytes(MIB)
+            if kind == "system call":
+                assert os.pread(mapped.fileno(), MIB, 730 * MIB) == bytes(MIB)
+            with open(os.open(top / "f", os.O_RDWR | os.O_DIRECT), "rb", buffering=0) as direct, mmap.mmap(-1, MIB) as buffer:
+                assert os.preadv(direct.fileno(), [buffer], 750 * MIB) == MIB
+            limit(whole, "--bytes", "1TiB")
+            assert os.pread(mapped.fileno(), MIB, 760 * MIB) == bytes(MIB)
 
 
 def test_reads_work_while_a_mapping_has_overdrawn_the_quota(there: Path) -> None:
@@ -193,6 +235,50 @@ def test_the_python_api_stores_what_it_has_accepted(cluster: Cluster, here: Path
         assert file.write(DATA) == len(DATA)
         limit(here)
     assert (here / "f").read_bytes() == DATA
+
+
+def test_fsspec_stores_what_it_has_accepted_or_raises(cluster: Cluster, here: Path) -> None:
+    files = fsspec.filesystem("keel", skip_instance_cache=True)
+    with files.open(f"{cluster.url}/{here.name}/f", "wb") as file:
+        assert file.write(DATA) == len(DATA)
+        limit(here)
+    assert (here / "f").read_bytes() == DATA
+    with pytest.raises(OSError, match="quota"):
+        files.pipe_file(f"{cluster.url}/{here.name}/more", DATA)
+    assert files.cat_file(f"{cluster.url}/{here.name}/f") == DATA
+
+
+def test_the_parts_of_an_s3_upload_outlast_a_full_quota(home: Path) -> None:
+    with Cluster(home) as cluster:
+        (folder := cluster.start_mounted() / "team/bucket").mkdir(parents=True)
+        (keys := Keys(cluster)).grant("team", "team")
+        with Gateway(keys) as gateway:
+            s3, upload = gateway.client(), {"Bucket": "bucket", "Key": "k"}
+            s3.put_object(Bucket="bucket", Key="old", Body=DATA)
+            upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+            parts = {"Parts": [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=DATA)["ETag"]}]}
+            limit(folder)
+            assert s3.get_object(Bucket="bucket", Key="old")["Body"].read() == DATA
+            with pytest.raises(s3.exceptions.ClientError, match="QuotaExceeded"):
+                s3.upload_part(**upload, PartNumber=2, Body=DATA)
+            s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+        assert (folder / "k").read_bytes() == DATA
+
+
+def test_accepted_data_in_a_full_quota_survives_a_takeover(cluster: Cluster, here: Path) -> None:
+    held = Held(cluster, "held")
+    with mounted(held):
+        top = held.path / here.relative_to(cluster.mountpoint)
+        with open(top / "buffered", "wb", buffering=0) as buffered, open(top / "mapped", "w+b", buffering=0) as mapped:
+            mapped.truncate(len(DATA))
+            with mmap.mmap(mapped.fileno(), 0) as pages:
+                pages[:] = DATA
+                assert buffered.write(DATA) == len(DATA)
+                limit(here)
+                held.crash()
+        assert_refuses_writes(top)
+    assert (here / "buffered").read_bytes() == (here / "mapped").read_bytes() == DATA
+    assert used(here) == 2 * len(DATA)
 
 
 def test_status_names_a_full_quota_and_still_passes_its_check(cluster: Cluster, here: Path) -> None:

@@ -14,10 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keelfs.base.errors import FsError
+from keelfs.client.files import quota_reservation
 from keelfs.client.files.quota_reservation import IDLE_S, UNIT, FileReservation, Pool, QuotaReservation, units
 from keelfs.client.operations import FATTR_SIZE, WRITE_MAPPED
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core import overdraft
 from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
 from keelfs.core.errors import FsError as Refused
 from keelfs.core.model import Limits
@@ -132,23 +134,35 @@ async def test_a_hole_at_the_end_of_a_file_cannot_be_extended_at_the_quota_limit
         await mounted.write(await mounted.open(b"f"), UNIT + 100, 1)
 
 
-async def test_mapped_pages_overdraw_only_as_far_as_the_leader_allows(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mapped_pages_overdraw_however_large_the_debt_is(monkeypatch: pytest.MonkeyPatch) -> None:
     mounted = Mounted(UNIT)
     file = await mounted.open(b"f")
 
     async def write_back(page: int) -> int:
         return await answer(mounted.fs.io.write(*file, page * UNIT, memoryview(bytes(2 * UNIT)), True, WRITE_MAPPED))
 
-    monkeypatch.setattr(overdrafts, "MAPPED_MAX", 0)
-    with pytest.raises(FsError, match="EDQUOT"):  # the kernel would ignore a short count
-        await write_back(0)
-    monkeypatch.setattr(overdrafts, "MAPPED_MAX", 1 << 20)
+    monkeypatch.setattr(overdrafts, "EXTENDING_MAX", -1)
+    with monkeypatch.context() as before_finalize:
+        before_finalize.setattr(overdraft, "SINCE", overdraft.SINCE + 1)
+        with pytest.raises(FsError, match="EDQUOT"):  # the kernel would ignore a short count
+            await write_back(0)
     assert await write_back(0) == 2 * UNIT
-    assert await mounted.reservation.is_overdrawn(file[0])
+    assert await mounted.reservation.is_overdrawn(file[0], excessively=True)
     mounted.limit(1 << 20)
     assert not await mounted.reservation.is_overdrawn(file[0])
     mounted.meta.failures["reserve_quota"] = errno.EIO
     assert await write_back(100) == 2 * UNIT
+
+
+async def test_each_step_of_an_overdraft_is_committed_before_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the leader learned of an overdraft only seconds later, and so stopped the program far too late."""
+    monkeypatch.setattr(quota_reservation, "OVERDRAFT_STEP", UNIT)
+    monkeypatch.setattr(overdrafts, "EXTENDING_MAX", 2 * UNIT)
+    mounted = Mounted(UNIT)
+    file = await mounted.open(b"f")
+    for page in range(8):
+        await answer(mounted.fs.io.write(*file, page * UNIT, memoryview(bytes(UNIT)), True, WRITE_MAPPED))
+    assert await mounted.reservation.is_overdrawn(file[0], excessively=True)
 
 
 async def test_a_directory_without_a_limit_needs_one_reservation_request() -> None:

@@ -16,7 +16,7 @@ from tests.unit.metaserver.access.neighbourhood import MIB, Street, journal, lea
 
 @pytest.fixture(autouse=True)
 def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, size in (("EXTENDING_MAX", 5 * MIB), ("MAPPED_MAX", 20 * MIB), ("CLAIMED_MAX", 41 * MIB)):
+    for name, size in (("EXTENDING_MAX", 5 * MIB), ("CLAIMED_MAX", 41 * MIB)):
         monkeypatch.setattr(overdrafts, name, size)
 
 
@@ -49,15 +49,16 @@ async def test_reserved_data_is_no_debt_if_the_limit_is_lowered(street: Street) 
     assert outcomes == [0, 0, errno.EDQUOT]
 
 
-async def test_a_debt_first_stops_extensions_and_then_mappings(street: Street) -> None:
+async def test_a_debt_stops_extensions_and_mappings(street: Street) -> None:
     eve, own = street.hostile, street.own
     await street.limit(own.top, MIB)
-    left, extensions = [], []
+    answers, extensions = [], []
     for chunk in (1, 2, 3):
-        left.append((await eve.ask(pb.ReserveQuota(ino=own.file))).overdraft_bytes // MIB)
+        answers.append((await eve.ask(pb.ReserveQuota(ino=own.file))).overdraft)
         extensions.append((await eve.ask(pb.SetAttr(ino=own.file, valid=ops.SetAttrValid.SIZE, size=chunk << 30))).errno)
         assert await commit(eve, own.file, chunk) == 0
-    assert (left, extensions) == ([20, 10, 0], [0, errno.EDQUOT, errno.EDQUOT])
+    assert answers == [pb.OVERDRAFT_POSSIBLE, pb.OVERDRAFT_EXCESSIVE, pb.OVERDRAFT_EXCESSIVE]
+    assert extensions == [0, errno.EDQUOT, errno.EDQUOT]
 
 
 async def test_a_journal_overdraws_no_further_than_a_commit(street: Street) -> None:
