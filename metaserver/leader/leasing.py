@@ -23,6 +23,7 @@ from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
 from keelfs.metaserver.lease.losses import Losses
 from keelfs.metaserver.lease.machines import Machines
+from keelfs.metaserver.lease.range_growth import RangeGrowth
 from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -48,8 +49,9 @@ class Leasing:
         self._sessions = tables.sessions
         self._machines = Machines(resources.config.machine, resources.replicator, tables.sessions)
         self.losses: Final = Losses(self._txn, leases, writes)
+        reservations, ranges = tables.reservations, RangeGrowth(self._txn, tables.reservations)
         self.admission: Final = Admission(
-            self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited, tables.overdrafts
+            self._txn, leases, reservations.unlimited, reservations.owners_unlimited, tables.overdrafts, ranges
         )
         self.held: Final = HeldChanges(
             self._txn, leases, self.admission, tables.reservations, tables.open_files, writes, resources.clock

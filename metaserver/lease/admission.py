@@ -7,6 +7,7 @@
 - A mount in a lease rotation first waits for its turn, which is called its *quantum* (rotations.py).
 - A change also waits for leaseholders if it may need their *headroom*: the quota that is kept free for their unsent changes,
   one fixed *window* for each leaseholder (headroom.py).
+- A fallocate or copy_range waits for unused quota reservations if it needs their room (range_growth.py).
 - An open waits while a policy's removal of its file is being logged (pending_removals.py).
 - A request whose result aggregates many directories waits for *reports*: the leaseholders write back, but keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
@@ -45,12 +46,13 @@ from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation, old_places
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease import conflicts
+from keelfs.metaserver.lease import conflicts, range_growth
 from keelfs.metaserver.lease.directory_renames import NOBODY, DirectoryRenames
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
 from keelfs.metaserver.lease.overdrafts import Overdrafts
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
+from keelfs.metaserver.lease.range_growth import RangeGrowth
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey, leasable_through
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -117,6 +119,7 @@ class Admission:
         unlimited: Container[int],
         owners_unlimited: Container[int],
         overdrafts: Overdrafts,
+        ranges: RangeGrowth,
     ) -> None:
         self._txn = txn
         self._table = table
@@ -124,6 +127,7 @@ class Admission:
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.overdrafts: Final = overdrafts
+        self.ranges: Final = ranges
         self.removals: Final = PendingRemovals()
         self.renames: Final = DirectoryRenames(txn, table)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
@@ -148,6 +152,7 @@ class Admission:
             or table.grace(stream.volume, stream.session)
             or table.claims.any_in(stream.volume)
             or self.removals.active
+            or self.ranges.concerns(stream)
         ):
             return True
         if stream.session in table.rotations.directories:
@@ -161,7 +166,7 @@ class Admission:
         """Defer the request if it has to wait, and return whether it was deferred.
 
         When the wait ends, `again(reported)` is called, and must repeat this check. `reported` means that the request has
-        already waited for the leaseholders' reports.
+        already waited for the leaseholders' reports, or for unused reservations.
         """
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message) or (kind == "readdir" and self._depends_on_old_places(message))
@@ -205,7 +210,9 @@ class Admission:
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
             table.claims.wait(blocker, stream, partial(again, False), request.id)
             return True
-        return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
+        if kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported)):
+            return True
+        return kind in range_growth.KINDS and not reported and self.ranges.defers(stream, request, kind, partial(again, True))
 
     def refusal(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
         """Return the error for a change that is about to be logged, but meets the work of another mount, or None."""

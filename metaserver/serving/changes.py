@@ -40,6 +40,7 @@ from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.operations import REQUESTS, types_that
 from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.lease import range_growth
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.held_changes import HeldChanges
 from keelfs.metaserver.lease.lessor import Lessor
@@ -203,11 +204,13 @@ class LoggedChanges:
         try:
             answer = self._check(session, stream, request, kind, item)
             if answer is not None and not self.writes.is_duplicate(session.id, seq):
+                self.admission.ranges.end(session.id, seq)
                 _answer_without_logging(stream, request, answer)
                 return
         except FsError as error:
             # Storing the error in `answer` would form a reference cycle with this stack frame, and keep the request in memory.
             if not self.writes.is_duplicate(session.id, seq):
+                self.admission.ranges.end(session.id, seq)
                 _answer_without_logging(stream, request, error)
                 return
         if kind == "rename" and not item.at_ns:
@@ -289,6 +292,8 @@ class LoggedChanges:
             refusal = self.admission.overdrafts.refusal_to_extend(session, op)
         elif not item.at_ns and (slices := _new_slices(op)):
             refusal = self.deletes.refusal(stream.volume, self.queries.txn, name_of(session.identity), slices)
+        if refusal is None and kind in range_growth.KINDS and not item.at_ns:
+            refusal = self.admission.ranges.begin(stream, item.seq, op)
         if refusal is None:
             self.admission.begin_growth(session, stream, request, kind)
         return refusal
@@ -314,6 +319,8 @@ class LoggedChanges:
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.begin_commit(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
+        if kind in range_growth.KINDS and not item.at_ns:
+            done = partial(self._answer_range, item, done)
         if item.is_accepted:
             self.admission.overdrafts.begin(session, item.seq, request, kind)
         if item.last_change:
@@ -327,6 +334,10 @@ class LoggedChanges:
     def _answer_commit(self, item: Item, done: Done, outcome: Result | ReplicationError) -> None:
         """Answer a commit that uses a quota reservation. If it was refused before it was logged, the reservation stays."""
         self.reservations.end_commit(item.session, item.seq)
+        done(outcome)
+
+    def _answer_range(self, item: Item, done: Done, outcome: Result | ReplicationError) -> None:
+        self.admission.ranges.end(item.session, item.seq)
         done(outcome)
 
     def _answer(

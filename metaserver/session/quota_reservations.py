@@ -12,6 +12,7 @@ Rules
    so no byte is counted twice or free in between.
  - No request is refused while other sessions may hold unused quota. They are asked to return it, and the requester tries again.
    A pool counts as fully used if its session has recently confirmed that it needs the pool, or cannot be reached.
+ - Quota is also *held* for a change that enlarges a file without a reservation, until it is answered (lease/range_growth.py).
  - A session that reconnects on another stream starts without reservations and requests them again. Those renewals do not
    wait for a new leader's grace period, so they precede all new reservations.
 """
@@ -20,10 +21,12 @@ from __future__ import annotations
 
 import errno
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from keelfs.base.counts import adjust
 from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.entry import Item, Result
@@ -92,12 +95,19 @@ class Reservations:
         self._by_account: dict[bytes, set[GrantedPool]] = {}
         self._held: dict[bytes, int] = {}  # account key -> bytes reserved by all its pools
         self._pending_commits: dict[tuple[int, int], tuple[int, int]] = {}  # (session, seq) of a commit -> pool, bytes
+        self._holds: dict[tuple[int, int], dict[bytes, int]] = {}  # (session, seq) of a change -> bytes by account key
+        self._held_for_changes: Counter[bytes] = Counter()  # the sums of `_holds`
         self._next_pool = clock_ns()  # so that no pool has the number of an earlier leadership's pool
 
     @property
     def held(self) -> int:
         """Bytes held by all pools."""
         return sum(pool.held for pool in self._pools.values())
+
+    @property
+    def has_any(self) -> bool:
+        """Whether any quota is reserved or held."""
+        return bool(self._held or self._holds)
 
     def limited(self, volume: int) -> bool:
         """Whether anything in the volume may have a limit on bytes."""
@@ -134,7 +144,7 @@ class Reservations:
         if not bounds:
             return 0, 0
         pool = self._pool(session, tuple(sorted((key, bound.times) for key, bound in bounds.items())))
-        free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
+        free = {key: (bound.left - self._taken(key)) // bound.times for key, bound in bounds.items()}
         needed_bytes = charged(min(needed_bytes, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
         available = max(free[tightest], 0)  # the pools may hold more than is left, as after a limit was lowered
@@ -149,11 +159,11 @@ class Reservations:
                 # quota.
                 pool.confirmed_s = -math.inf
             return pool.number, needed_bytes + extra_bytes
-        if self._others_may_return(pool, [key for key, free_bytes in free.items() if free_bytes < needed_bytes]):
+        short = [key for key, free_bytes in free.items() if free_bytes < needed_bytes]
+        if self.may_still_return(self._ask_to_return(short, pool)) or any(key in self._held_for_changes for key in short):
             raise FsError(errno.EAGAIN, "other mounts were asked to return unused reservations")
         if available < UNIT:
-            code = errno.ENOSPC if tightest.startswith(keys.LEDGER) else errno.EDQUOT
-            raise FsError(code, "a quota is exhausted, counting data that is being written")
+            raise _exhausted(tightest)
         self._change(pool, available & -UNIT)
         pool.grants += 1
         return pool.number, available & -UNIT
@@ -202,6 +212,34 @@ class Reservations:
                     del self._by_account[key]
         for commit in [commit for commit in self._pending_commits if commit[0] == session]:
             del self._pending_commits[commit]
+
+    # --- changes without a reservation ---
+
+    def hold(self, change: tuple[int, int], inode: Inode, size: int) -> FsError | None:
+        """Hold quota for a file's growth, until `release`. Return an error if that overlaps other reserved or held quota.
+
+        Nothing is held for growth that exceeds a limit by itself, which the core refuses.
+        """
+        self.release(change)
+        bounds = quotas.byte_limits(self._txn, inode, self._clock_ns())
+        if not bounds or any(size * bound.times > bound.left for bound in bounds.values()):
+            return None
+        self._holds[change] = {key: size * bound.times for key, bound in bounds.items()}
+        self._held_for_changes.update(self._holds[change])
+        return next((_exhausted(key) for key, bound in bounds.items() if self._taken(key) > bound.left), None)
+
+    def release(self, change: tuple[int, int]) -> None:
+        for key, size in self._holds.pop(change, {}).items():
+            adjust(self._held_for_changes, key, -size)
+
+    def ask_for_room(self, change: tuple[int, int]) -> list[GrantedPool]:
+        """Ask for the unused quota in the accounts that a change holds, and return the pools in question."""
+        return self._ask_to_return(self._holds[change], None)
+
+    def may_still_return(self, pools: Iterable[GrantedPool]) -> bool:
+        """Whether the answer for one of these pools is outstanding, and worth waiting for."""
+        now = self._clock()
+        return any(pool.held and pool.asked_s is not None and now - pool.asked_s < SILENT_S for pool in pools)
 
     # --- applied entries ---
 
@@ -278,16 +316,23 @@ class Reservations:
             else:
                 self._held.pop(key, None)
 
-    def _others_may_return(self, pool: GrantedPool, accounts: Iterable[bytes]) -> bool:
-        """Ask the other sessions with reservations in these accounts to return unused quota. Returns whether to wait for them.
+    def _taken(self, account: bytes) -> int:
+        return self._held.get(account, 0) + self._held_for_changes[account]
+
+    def _ask_to_return(self, accounts: Iterable[bytes], own: GrantedPool | None) -> list[GrantedPool]:
+        """Ask for the unused quota of the pools in these accounts, except `own`. Return the pools that may have some.
 
         Sessions that have recently confirmed their need are not asked.
         """
-        now, waiting = self._clock(), False
-        for other in {candidate for key in accounts for candidate in self._by_account[key]}:
-            if other is pool or not other.held or now - other.confirmed_s <= CONFIRMED_S:
-                continue
-            if other.asked_s is None and self._mounts.ask_to_return(other.session, other.number):
-                other.asked_s = now
-            waiting = waiting or (other.asked_s is not None and now - other.asked_s < SILENT_S)
-        return waiting
+        now = self._clock()
+        candidates = {pool for key in accounts for pool in self._by_account.get(key, ())}
+        pools = [pool for pool in candidates if pool is not own and pool.held and now - pool.confirmed_s > CONFIRMED_S]
+        for pool in pools:
+            if pool.asked_s is None and self._mounts.ask_to_return(pool.session, pool.number):
+                pool.asked_s = now
+        return pools
+
+
+def _exhausted(account: bytes) -> FsError:
+    code = errno.ENOSPC if account.startswith(keys.LEDGER) else errno.EDQUOT
+    return FsError(code, "a quota is exhausted, counting data that is being written")

@@ -52,6 +52,18 @@ class ChunkChange(NamedTuple):
     allocated: int
 
 
+class Plan(NamedTuple):
+    """The changes for `length` bytes of an operation's range, after which the file has `size` bytes."""
+
+    changes: list[ChunkChange]
+    length: int
+    size: int
+
+    @property
+    def growth(self) -> int:
+        return sum(change.allocated for change in self.changes)
+
+
 class ChunkSpan(NamedTuple):
     """Bytes `start` to `end` of each of the chunks `first` to `last`, which all have the extents in `value`."""
 

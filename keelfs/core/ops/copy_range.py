@@ -21,9 +21,9 @@ from keelfs.core.entry import CopyRange, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import require_mutable
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX
+from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, Inode
 from keelfs.core.tree import contents
-from keelfs.core.txn import WriteTxn
+from keelfs.core.txn import ReadTxn, WriteTxn
 
 BYTES_MAX: Final = ranges.STEP_RECORDS * CHUNK_BYTES
 
@@ -36,11 +36,22 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
         require_mutable(target)
     if source.volume != target.volume:
         raise FsError(errno.EXDEV, f"inode {op.ino2} belongs to another volume")
+    planned = plan(txn, source, target, op)
+    if not planned.length:
+        return Result(0, "", target, other=source)
+    update = contents.prepare(txn, ctx, target, size=planned.size, more=planned.growth, kill_priv=op.kill_priv)
+    ranges.write(txn, ctx, target, planned.changes)
+    contents.write(txn, ctx, update)
+    return Result(0, "", update.inode, other=update.inode if op.ino == op.ino2 else source, count=planned.length)
+
+
+def plan(txn: ReadTxn, source: Inode, target: Inode, op: CopyRange) -> ranges.Plan:
+    """Return what the operation would do to its target. Both files are regular. Raises FsError."""
     if op.offset2 >= FILE_SIZE_MAX and op.length:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     length = min(op.length, source.size - op.offset, FILE_SIZE_MAX - op.offset2)
     if length < 1:
-        return Result(0, "", target, other=source)
+        return ranges.Plan([], 0, target.size)
     if op.ino == op.ino2 and abs(op.offset - op.offset2) < length:
         raise FsError(errno.EINVAL, "the ranges overlap")
     # Bound the work of one entry by the extents on both sides. A short copy is allowed: the caller continues after `count`.
@@ -52,9 +63,4 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
         raise FsError(errno.EOPNOTSUPP, "archived data cannot be shared")
     shift = op.offset2 - op.offset
     changes = ranges.replace(txn, target, op.offset2, length, [part._replace(offset=part.offset + shift) for part in parts])
-    growth = sum(change.allocated for change in changes)
-    size = max(target.size, op.offset2 + length)
-    update = contents.prepare(txn, ctx, target, size=size, more=growth, kill_priv=op.kill_priv)
-    ranges.write(txn, ctx, target, changes)
-    contents.write(txn, ctx, update)
-    return Result(0, "", update.inode, other=update.inode if op.ino == op.ino2 else source, count=length)
+    return ranges.Plan(changes, length, max(target.size, op.offset2 + length))

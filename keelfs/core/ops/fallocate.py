@@ -43,6 +43,15 @@ def apply(txn: WriteTxn, ctx: Context, op: Fallocate) -> Result:
         require_mutable(inode)
         if op.mode & ~KEEP_SIZE:
             require_unprotected(inode)
+    planned = plan(txn, inode, op)
+    update = contents.prepare(txn, ctx, inode, size=planned.size, more=planned.growth, kill_priv=op.kill_priv)
+    ranges.write(txn, ctx, inode, planned.changes)
+    contents.write(txn, ctx, update)
+    return Result(0, "", update.inode, count=planned.length)
+
+
+def plan(txn: ReadTxn, inode: Inode, op: Fallocate) -> ranges.Plan:
+    """Return what the operation would do to a regular file. Raises FsError."""
     mode = _MODES.get(op.mode)
     if mode is None:
         raise FsError(errno.EOPNOTSUPP, f"unsupported fallocate mode {op.mode:#x}")
@@ -52,12 +61,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Fallocate) -> Result:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     length = op.length if op.mode in _SHIFTS else ranges.step_length(txn, inode, op.offset, op.length)
     size = mode.size(inode.size, op.offset, length)
-    changes = mode.plan(txn, inode, op.offset, length)
-    growth = sum(change.allocated for change in changes)
-    update = contents.prepare(txn, ctx, inode, size=size, more=growth, kill_priv=op.kill_priv)
-    ranges.write(txn, ctx, inode, changes)
-    contents.write(txn, ctx, update)
-    return Result(0, "", update.inode, count=length)
+    return ranges.Plan(mode.plan(txn, inode, op.offset, length), length, size)
 
 
 def _same_size(size: int, offset: int, length: int) -> int:

@@ -221,6 +221,34 @@ def test_a_call_that_would_bring_buffered_data_into_a_quota_is_refused(here: Pat
     assert (here / "f").read_bytes() == DATA
 
 
+@pytest.mark.parametrize("call", ["fallocate", "copy_file_range"])
+@pytest.mark.parametrize("is_same_mount", [False, True])
+def test_a_range_call_gets_unused_reservations_but_not_the_room_of_buffered_data(
+    here: Path, there: Path, call: str, is_same_mount: bool
+) -> None:
+    """Regression: the call took room that was reserved, and the buffered data then exceeded the limit."""
+    (here / "source").write_bytes(DATA)
+    (here / "d").mkdir()
+    limit(here / "d", "--bytes", "4MiB")
+    top = here if is_same_mount else there
+    with open(here / "d/f", "wb", 0) as buffered, open(top / "d/g", "wb", 0) as file, open(top / "source", "rb") as source:
+
+        def grow(size: int) -> None:
+            if call == "fallocate":
+                os.posix_fallocate(file.fileno(), 0, size)
+            else:
+                assert os.copy_file_range(source.fileno(), file.fileno(), size, 0, 0) == size
+
+        assert buffered.write(DATA) == len(DATA)
+        with pytest.raises(OSError, match="quota"):
+            grow(MIB + 4096)
+        grow(MIB)
+        grow(MIB)  # needs no more room
+        with pytest.raises(OSError, match="quota"):
+            buffered.write(b"x")
+    assert used(here / "d") == 4 * MIB
+
+
 def test_scattered_writes_are_stored_although_they_cost_more_than_their_bytes(here: Path, there: Path) -> None:
     limit(here, "--bytes", "8KiB")
     with open(here / "f", "wb", buffering=0) as file:

@@ -201,8 +201,7 @@ def test_leaseholders_fill_a_user_quota_exactly_across_a_failover(home: Path) ->
                 for top, number in itertools.product(tops, range(count)):
                     with open(top / name / str(number), "rb") as file:
                         assert file.read(100).rstrip(b"\0") == f"{name}/{number}".encode()
-            # A fallocate may take the room that a mount has reserved. That mount's next file is stored all the same.
-            assert 0 <= client.quota(account).bytes_used - 600 * MIB <= len(tops) * 4096, written
+            assert client.quota(account).bytes_used == 600 * MIB, written
         cluster.nodes[leader].start()
         for top in tops:
             cluster.unmount(top.name)
