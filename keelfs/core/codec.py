@@ -78,8 +78,9 @@ _account_unpack: Final = _ACCOUNT.unpack
 #: An account with limits adds the fields of Limits, the time since which a soft limit has been exceeded, and whether the limits
 #: are the defaults.
 _ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIqQQQQIQQqB")
-#: Either kind of account ends with `repeated` and `unnamed`, unless both are zero.
-_ACCOUNT_END: Final = struct.Struct(">QQQQ")
+#: Either kind of account ends with `repeated` and `unnamed`, unless both are zero. The repeated bytes have 128 bits, because
+#: they follow a file's growth before all its directories were charged, which is what an overflow would stop.
+_ACCOUNT_END: Final = struct.Struct(">16sQQQ")
 _ZERO: Final = Usage(0, 0)
 
 
@@ -523,7 +524,7 @@ def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, mov
 
 def encode_account(account: AccountRecord) -> bytes:
     parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns, repeated, unnamed = account
-    end = b"" if repeated == unnamed == _ZERO else _ACCOUNT_END.pack(*repeated, *unnamed)
+    end = b"" if repeated == unnamed == _ZERO else _ACCOUNT_END.pack(repeated.bytes.to_bytes(16), repeated.inodes, *unnamed)
     if limits is None:
         return encode_usage(parent, used, files, dirs, height, moved_ns) + end
     return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited) + end
@@ -551,7 +552,7 @@ def account_fields(value: bytes) -> AccountFields:
         return _account_unpack(value)[1:] + (None, 0, False, _ZERO, _ZERO)  # noqa: RUF005  # faster than unpacking
     if (start := len(value) - _ACCOUNT_END.size) in (_ACCOUNT_BYTES, _ACCOUNT_LIMITED.size):
         repeated_bytes, repeated_files, *unnamed = _ACCOUNT_END.unpack_from(value, start)
-        return (*account_fields(value[:start])[:9], Usage(repeated_bytes, repeated_files), Usage(*unnamed))
+        return (*account_fields(value[:start])[:9], Usage(int.from_bytes(repeated_bytes), repeated_files), Usage(*unnamed))
     parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
     return parent, used, files, dirs, height, moved_ns, Limits(*limits), since_ns, bool(inherited), _ZERO, _ZERO
 

@@ -22,14 +22,14 @@ class Counts:
         self._is_exact = accounts.is_exact(state.txn)
         cursor = state.get(keys.UNCOUNTED)
         self._migrated = keys.U64_MAX if cursor is None else codec.decode_counter(cursor)
-        self._bytes, self._names = (state.workspace.column("Q", len(state.inodes)) for _ in range(2))
+        self._high, self._low, self._names = (state.workspace.column("Q", len(state.inodes)) for _ in range(3))
         self._unnamed: dict[bytes, Usage] = {}
         self.wrong: dict[bytes, bytes | None] = {}
         self._count_links()
         self._count_unnamed()
 
     def repeated(self, row: int) -> Usage:
-        return Usage(self._bytes[row], self._names[row])
+        return Usage(self._high[row] << 64 | self._low[row], self._names[row])
 
     def unnamed(self, account: bytes) -> Usage:
         return self._unnamed.get(account, budgets.NOTHING)
@@ -76,8 +76,8 @@ class Counts:
             below = Below(*numbers, table.charged[row] if value is None else links.decode_below(value).bytes)
             yield keys.linked_below(directory, ino), links.encode_below(below)
             if (directory_row := table.find(directory)) != NOWHERE:
-                self._bytes[directory_row] = min(self._bytes[directory_row] + below.repeated.bytes, keys.U64_MAX)
-                self._names[directory_row] += below.repeated.inodes
+                size, self._names[directory_row] = budgets.plus(self.repeated(directory_row), below.repeated)
+                self._high[directory_row], self._low[directory_row] = divmod(size, 1 << 64)
 
     def _path(self, directory: int) -> tuple[int, ...]:
         path: dict[int, None] = {}

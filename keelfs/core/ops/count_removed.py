@@ -42,19 +42,19 @@ def _directories(txn: ReadTxn, inode: Inode) -> tuple[bytes, ...]:
 
     The way goes on from removed directories to their old places. Where it ends at one that is gone, earlier records fill in.
     """
+    removal = budgets.find(txn, inode.ino)
+    limited = unnamed.directories_among(() if removal is None else removal.accounts)
     if (record := unnamed.find(txn, inode.ino)) is not None:
-        known = [*record.directories]
+        known = record.directories
+    elif inode.flags & TRASHED:
+        known = (keys.tree(trash.former_parent(txn, inode)), *limited)
     else:
-        is_trashed, removal = inode.flags & TRASHED, budgets.find(txn, inode.ino)
-        above = (
-            [trash.former_parent(txn, inode)]
-            if is_trashed
-            else orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above
-        )
-        known = [*map(keys.tree, above), *(() if removal is None else removal.accounts)]
+        # The mark lacks the deepest directories, and after a deletion from the trash it has those of the trash.
+        marked = (*map(keys.tree, orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above),)
+        known = marked if set(limited) <= set(marked) else limited + marked
     found: dict[bytes, None] = {}
     for key in known:
-        if key[:1] == keys.TREE and key not in found:
+        if key not in found:
             way = [*trash.walk_up(txn, keys.number_at(key))]
             found |= {keys.tree(directory.ino): None for directory in way if directory is not None and directory.nlink}
             if way[-1] is not None:

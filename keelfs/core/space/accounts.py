@@ -172,9 +172,10 @@ class OpenAccounts:
         account = self._owners.get(key)
         if account is None:
             value = self._txn.get(key)
-            account = self._owners[key] = Account() if value is None else Account(codec.account_fields(value))
+            account = Account() if value is None else Account(codec.account_fields(value))
             if number != DEFAULT_ID and (value is None or self.is_exact):
                 account.follow(self._default_for(volume, prefix, number))
+            self._owners[key] = account  # after the default's, because the digest of the log covers the order of the writes
         return account
 
     def _default_for(self, volume: int, prefix: bytes, number: int) -> Limits | None:

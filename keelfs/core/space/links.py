@@ -32,7 +32,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: The keys that one entry may read for backlogs. That is enough for about 200 files.
 STEP: Final = 4096
-#: A check of quotas looks at this many hard-linked files of a moving tree. The others count as if they had no names elsewhere.
+#: A check of quotas looks at this many hard-linked files of a moving tree. Further ones count as new where they arrive, and a
+#: tree that leaves with more makes no room.
 CHECKED_MAX: Final = 1024
 #: How many walked levels (OpenAccounts.walked) take as long as updating one key.
 _LEVELS_PER_KEY: Final = 16
@@ -274,10 +275,12 @@ class LinkCounter:
         for inode, sign in inside:
             if (inode, -sign) in inside:  # it stays below the directory
                 continue
-            total = total.plus(cost_of(inode), sign)
+            total, moving = total.plus(cost_of(inode), sign), [*self._files_of(inode, directory)]
             if inode.is_dir:
+                if sign < 0 and self._files_below(inode.ino, moving[-1][0] if moving else 0, 1):
+                    continue  # the other names of the files that were not examined may stay
                 total = total.plus(self._accounts.tree(inode.ino).contents, sign)
-            for ino, below, present in self._files_of(inode, directory):
+            for ino, below, present in moving:
                 size, before, after, times = files.get(ino, (below.bytes, present, present, 0))
                 files[ino] = size, before, after + sign * below.names, times + sign
         for size, before, after, times in files.values():

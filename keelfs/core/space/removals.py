@@ -16,14 +16,10 @@ from keelfs.core.model import AT, Inode, Usage, inode_from
 from keelfs.core.space import budgets
 from keelfs.core.space.accounts import Account, OpenAccounts, add, used
 from keelfs.core.space.budgets import Removal, Stage
-from keelfs.core.space.unnamed import UnnamedFiles
+from keelfs.core.space.unnamed import UnnamedFiles, directories_among
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _ENTRY_LEVELS: Final = 4  # The depth of an entry in the trash, whose path is .trash/HOUR/UID/ENTRY.
-
-
-def _directories(removal: Removal) -> tuple[bytes, ...]:
-    return tuple([key for key in removal.accounts if key[:1] == keys.TREE])
 
 
 def entries_above(txn: ReadTxn, inode: Inode, trash: int, parent_of: Callable[[int], int]) -> list[Removal]:
@@ -47,7 +43,7 @@ class Removals:
         """Return the account keys of the directories whose budgets pay for removals from `directory`."""
         path = self._accounts.path(directory)
         if (removal := self._removal_above(volume, path, detached=True)) is not None:
-            return _directories(removal)
+            return directories_among(removal.accounts)
         limited = [keys.tree(number) for number, account in path.items() if account.limits is not None]
         return tuple(limited[-budgets.DIRECTORIES_MAX :])
 
@@ -119,7 +115,7 @@ class Removals:
         The inode is a new orphan, or the root of a *detached* tree, which is deleted in the background.
         """
         if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
-            accounts = _directories(removal)
+            accounts = directories_among(removal.accounts)
             inode = self._set_trashed(inode, False)
             if self.unnamed.update(inode):
                 return inode
@@ -182,7 +178,8 @@ class Removals:
             removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
         else:
             removals = [*entries_above(self._txn, inode, self._accounts.trash(inode.volume), self._accounts.parent_of)]
-        for key in {key for removal in removals if removal is not None for key in removal.accounts}:
+        # Not a set: accounts are written in the order in which they were opened, and that must be the same on all replicas.
+        for key in dict.fromkeys(key for removal in removals if removal is not None for key in removal.accounts):
             account = self._accounts.by_key(key)
             budget = self.budget(key, is_journaled) or budgets.Budget(inode.volume)
             if account is None or (limits := account.limits) is None or not limits.quota.bytes:

@@ -36,11 +36,15 @@ class Unnamed(NamedTuple):
 
     @property
     def directories(self) -> tuple[bytes, ...]:
-        return tuple([key for key in self.accounts if key[:1] == keys.TREE])
+        return directories_among(self.accounts)
 
     @property
     def payers(self) -> tuple[bytes, ...]:
         return (*self.accounts, keys.tree(self.trash)) if self.trash else self.accounts
+
+
+def directories_among(accounts: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple([key for key in accounts if key[:1] == keys.TREE])
 
 
 def is_removed(inode: Inode) -> bool:
@@ -66,7 +70,7 @@ def find(txn: ReadTxn, ino: int) -> Unnamed | None:
 
 def record_for(inode: Inode, accounts: tuple[bytes, ...], trash: int) -> Unnamed:
     """Return the record that a removed file should have, given its directories among `accounts`, and its volume's trash."""
-    directories = tuple([key for key in accounts if key[:1] == keys.TREE])
+    directories = directories_among(accounts)
     if not inode.flags & TRASHED:
         return Unnamed(bytes_of(inode), 0, directories)
     return Unnamed(bytes_of(inode), trash, directories + owners_of(inode))

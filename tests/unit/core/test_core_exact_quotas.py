@@ -10,8 +10,8 @@ import random
 
 import pytest
 
+from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
-from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.errors import FsError
@@ -436,3 +436,73 @@ def test_owners_keep_their_first_default_until_the_format_is_raised() -> None:
     world.serve(e.RaiseFormat(formats.NEWEST))
     assert (world.grow(early, 10), world.grow(late, 5)) == (errno.EDQUOT, 0)
     require_sound(world.txn)
+
+
+@pytest.mark.parametrize(("levels", "trash_days"), [(1, 1), (20, 0), (20, 1)])
+def test_an_open_file_that_was_deleted_for_good_before_it_was_counted_keeps_its_quota(levels, trash_days):
+    volume = Volume(f'{{"trash_days": {trash_days}}}')
+    volume.mkdir(*(paths := ["/".join("d" * level) for level in range(1, levels + 1)]))
+    volume.limit(paths[-1], 16)
+    ino = volume.file(f"{paths[-1]}/log", 2)
+    removal = volume.do(e.Unlink(*volume.place(f"{paths[-1]}/log"), USER))
+    if trash_days:
+        assert not volume.do(e.Unlink(removal.inode.parent, removal.arrivals[-1][1], ROOT)).errno
+    assert not volume.serve(e.CountRemoved(ino, True)).errno
+    assert (volume.use(paths[-1]), volume.grow(ino, 17)) == ((2, 1), errno.EDQUOT)
+    require_sound(volume.txn)
+
+
+def test_an_exchange_gets_no_room_for_links_that_were_not_examined(monkeypatch):
+    monkeypatch.setattr(links, "CHECKED_MAX", 2)
+    volume = Volume()
+    volume.mkdir("q", "q/links", "outside")
+    for name, units in (("a", 0), ("b", 0), ("c", 10)):
+        assert not volume.link(volume.file(f"q/{name}", units), f"q/links/{name}")
+    volume.file("outside/data", 10)
+    volume.limit("q", 10)
+    assert volume.move("q/links", "outside", e.RENAME_EXCHANGE) == errno.EDQUOT
+    assert not volume.move("q/links", "links")
+
+
+def test_the_repeated_bytes_of_a_huge_file_do_not_overflow():
+    volume = Volume()
+    ino = volume.file("f", 0)
+    for number in range(ancestors.REACH // 200 + 1):  # these fill the first batch, whose charges fit
+        directory = volume.root
+        for _ in range(200):
+            directory = volume.inode_of(e.MkDir(directory, b"deep%d" % number, 0o777, 0, ROOT)).ino
+        assert not volume.do(e.Link(ino, directory, b"f", ROOT)).errno
+    for number in range(200):
+        volume.mkdir(str(number))
+        assert not volume.link(ino, f"{number}/f")
+    assert not volume.grow(ino, (1 << 57) // UNIT)
+    assert codec.decode_account(volume.txn.get(keys.tree(volume.root))).repeated.bytes > keys.U64_MAX
+    require_sound(volume.txn)
+
+
+def owners_written(volume: Volume, monkeypatch, *changes: e.Op) -> list[bytes]:
+    """The accounts of users and groups in the order in which one entry writes them, which the log's digest covers."""
+    written, put = [], type(volume.txn).put
+    monkeypatch.setattr(type(volume.txn), "put", lambda txn, key, value: written.append(key) or put(txn, key, value))
+    assert not any(result.errno for result in volume.apply(*[Item(volume.session, 0, 0, op) for op in changes]))
+    return [key for key in written if key[:1] == keys.OWNER]
+
+
+def test_before_finalize_the_default_limits_are_written_before_a_new_user(monkeypatch):
+    volume = Volume(is_old=True)
+    default = e.SetQuota(volume.volume, e.QUOTA_USER, DEFAULT_ID, Limits(UNIT, 0))
+    written = owners_written(volume, monkeypatch, e.Create(volume.root, b"f", 0o644, 0, True, USER), default)
+    assert written[:2] == [keys.owner(volume.volume, keys.USER, uid) for uid in (DEFAULT_ID, USER.uid)]
+
+
+def test_the_order_of_writes_after_the_growth_of_a_removed_file_does_not_depend_on_hashes(monkeypatch):
+    for uid in range(1, 17):  # a set would have the right order for all of these once in 65,536 runs
+        volume, cred = Volume('{"trash_days": 1}', is_old=True), Cred(uid, uid, skip_checks=True)
+        for kind in (e.QUOTA_USER, e.QUOTA_GROUP):
+            assert not volume.serve(e.SetQuota(volume.volume, kind, uid, Limits(100 * UNIT, 0))).errno
+        ino = volume.file("log", 1, cred)
+        volume.unlink("log")
+        changes = e.Fallocate(ino, 0, 0, 2 * UNIT), e.Create(volume.root, b"f", 0o644, 0, True, cred)
+        with monkeypatch.context() as patch:
+            written = owners_written(volume, patch, *changes)
+        assert written == [keys.owner(volume.volume, kind, uid) for kind in (keys.USER, keys.GROUP)]
