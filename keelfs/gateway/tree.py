@@ -76,6 +76,7 @@ class GatewayFile(FileHandle):
         self.attr = attr
         self.size = size_of(attr)
         self.origins: list[Origin] = []  # the files from which its data was copied
+        self.may_be_linked = True  # as with O_TMPFILE, that ends once it has had a name
 
     async def read_exactly(self, offset: int, size: int) -> Sequence[Buffer]:
         """Read a range as views of the client's memory. ESTALE if a mount has changed the contents."""
@@ -335,6 +336,7 @@ class Tree:
                 await self.protector.protect_file(file.ino, parent, name, old, file.origins)
                 if old is not None:
                     _require_session(meta, session)
+                    file.may_be_linked = False
                     return await self._files.names.link_over(file.attr.ino, parent.ino, name, self._caller)
                 with ignoring(errno.EEXIST):
                     await self._files.names.link(file.attr.ino, parent.ino, name, self._caller)

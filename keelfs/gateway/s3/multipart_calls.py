@@ -115,7 +115,7 @@ def _file_of(parts: list[UploadPart]) -> GatewayFile | None:
     """Return the file that consists of exactly these parts, as after a completion that was refused."""
     file, starts = parts[0].file, accumulate((part.size for part in parts), initial=0)
     is_joined = all(part.file is file and part.start == next(starts) for part in parts)
-    return file if is_joined and next(starts) == size_of(file.attr) else None
+    return file if is_joined and next(starts) == size_of(file.attr) and file.may_be_linked else None
 
 
 async def _join(upload: MultipartUpload, parts: dict[int, UploadPart], file: GatewayFile) -> None:

@@ -10,6 +10,7 @@ import itertools
 import os
 import random
 import shutil
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -306,6 +307,19 @@ def test_a_completion_needs_room_for_one_more_part_and_can_be_repeated(
         keys.cluster.keelfs("quota", "set", folder, "--bytes", "21MiB")
     s3.complete_multipart_upload(**upload, MultipartUpload=parts)
     assert (folder / "k").read_bytes() == b"".join(bodies)
+
+
+def test_a_completion_can_be_repeated_after_the_old_object_could_not_be_replaced(s3: Any, folder: Path, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    upload = {"Bucket": bucket, "Key": "k"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    parts = {"Parts": [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"new")["ETag"]}]}
+    subprocess.run(["chattr", "+i", folder / "k"], check=True)
+    with refused("AccessDenied"):
+        s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+    subprocess.run(["chattr", "-i", folder / "k"], check=True)
+    s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+    assert (folder / "k").read_bytes() == b"new"
 
 
 def test_parts_can_be_replaced_and_left_out_after_a_refused_completion(s3: Any, folder: Path, bucket: str) -> None:
