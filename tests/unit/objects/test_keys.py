@@ -78,11 +78,11 @@ def test_an_empty_key_option_does_not_create_an_unencrypted_volume(option: str, 
     assert (process.returncode, "is empty" in process.stderr) == (2, True), process.stderr
 
 
-@pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND", "keelfs_key_file"])
+@pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND"])
 def test_an_empty_key_variable_is_an_error(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert read_settings().key_source() is None
     monkeypatch.setenv(name, "")
-    with pytest.raises(ClientError, match=f"{name.upper()}, or .* is empty"):
+    with pytest.raises(ClientError, match=f"{name}, or .* is empty"):
         read_settings().key_source()
 
 

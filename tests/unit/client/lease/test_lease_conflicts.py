@@ -614,22 +614,24 @@ async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Sce
     assert (await both.two.read("d/f"), await both.two.read("e/other")) == (THEIRS, OTHER)
 
 
-async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
+async def test_a_closed_file_replaces_the_old_one_although_a_quota_was_set_meanwhile(both: Scene) -> None:
     async with both.unlogged():
         await both.one.write("d/tmp", MINE * 10)
         await both.one.rename("d/tmp", "d/f")
         async with after_expiry(both):
             await both.limit("d", bytes=40_000)
-    assert await set_aside(both) == {"d/f": MINE * 10}
-    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (OLD, OTHER)
+    assert await set_aside(both) == {}
+    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (MINE * 10, OTHER)
 
 
-async def test_a_file_that_does_not_fit_in_the_volume_is_set_aside_on_local_disk(both: Scene) -> None:
+async def test_a_copy_that_does_not_fit_in_the_volume_is_set_aside_on_local_disk(both: Scene) -> None:
     async with both.unlogged():
-        await both.one.write("d/new", MINE * 10)
+        await both.one.write("d/f", MINE * 10)
         async with after_expiry(both):
+            await both.two.write("d/f", THEIRS)
+            await both.two.sync()
             await both.limit("", bytes=60_000)
-    assert await set_aside(both) == {"d/new": MINE * 10}
+    assert await set_aside(both) == {"d/f": MINE * 10}
     place = Path(both.one.aside_files.listed.named[0].place)
     assert not place.is_relative_to("/mnt")
     assert not place.parent.stat().st_mode & 0o066

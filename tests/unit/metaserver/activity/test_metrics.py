@@ -25,7 +25,7 @@ from keelfs.protos.report_pb2 import Latency
 from tests.kit.servers.granted import secured
 from tests.kit.servers.mirrored import sites
 from tests.kit.servers.scraping import Row, documented, scrape, scrape_at
-from tests.kit.servers.stream_peer import serving
+from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import let_pass, let_pass_async, until
 from tests.unit.metaserver.admin_calls import admin_connection
 from tests.unit.metaserver.working import mkdir, report, write
@@ -238,6 +238,8 @@ async def test_volume_usage_matches_df_and_trash_is_reported_separately(tmp_path
         await harness.make_volume(capacity_bytes=1 << 20, trash_days=1)
         peer = await harness.peer()
         await write(peer, peer.root, 15 << 16)
+        await peer.send(meta_pb2.ClientFrame(released=[ino_of(await peer.lookup(b"file"))]))  # an open file would count
+        await peer.lookup(b"file")
         await call.ok("Admin.RemoveTree", volume="vol", path=b"/file")
         df = (await peer.read(statfs=meta_pb2.StatFs(ino=peer.root))).statfs
         volume, metrics = await call.ok("Admin.GetVolume", name="vol"), await scrape(harness.server)
