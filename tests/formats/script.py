@@ -296,6 +296,7 @@ def _plant_rare_records(log: Recorder, mount: Session) -> None:
     log.plant(keys.backlog(file), codec.encode_backlog(mount.root, again=False))
     log.serve(ops.Recharge(file))
     log.plant(keys.backlog(file), codec.encode_backlog(mount.root, again=True))
+    log.plant(keys.UNCOUNTED, codec.encode_counter(file))
     log.serve(ops.CountRemoved(mount.send(tmpfile={"parent": top.ino, "mode": 0o600}).inode.ino, True))
     damaged = log.serve(_new_volume("damaged")).first
     log.plant(keys.quarantine(damaged), quarantine.encode(quarantine.Quarantine(77, log.wall_ns, "unlink")))
