@@ -20,7 +20,7 @@ from keelfs.client.session.token_source import TokenSource
 from keelfs.config.settings import settings
 from keelfs.gateway import serving
 from keelfs.gateway.access_log import AccessLog
-from keelfs.gateway.tenants import Tenants
+from keelfs.gateway.tenants import RefusedKey, Tenants
 from keelfs.gateway.traffic import Traffic
 from keelfs.gateway.tree import Tree
 
@@ -80,7 +80,7 @@ async def _connect(client_config: Config, key: AccessKey, stack: contextlib.Asyn
         try:
             tree = Tree(client, key.ids)
         except FsError as error:
-            raise ClientError(str(error), exit_code=ExitCode.DENIED) from error
+            raise RefusedKey(error.detail, exit_code=ExitCode.DENIED) from error
         stack.push_async_exit(closing.pop_all())
     return tree
 

@@ -32,9 +32,12 @@ log = get_logger(__name__)
 
 REQUESTS_MAX: Final = 256  # concurrent requests per key
 POLL_S: Final = 1.0
-#: A client that has been disconnected for this long is replaced, because it may have stopped reconnecting. Its session has
-#: expired anyway.
+#: A client that has been disconnected for this long is replaced, even if it still tries. Its session has expired anyway.
 CUT_OFF_S: Final = 120.0
+
+
+class RefusedKey(ClientError):
+    """The gateway itself refuses an access key. The key's holder may see the message."""
 
 
 class Expiring(Protocol):
@@ -76,12 +79,15 @@ class KeyTenant(Generic[State]):
     async def connected(self) -> tuple[Tree, State]:
         """Return the key's tree and state, and connect first if necessary.
 
-        Raises FsError: EACCES if the key's identity is refused, and otherwise ENOTCONN. The details appear only in the log.
+        Raises FsError: EACCES if the key or its identity is refused, and otherwise ENOTCONN. Only the log has the
+        cluster's reasons.
         """
         if self._connection is None:
             await self.connect()
         if self._connection is not None:
             return self._connection
+        if isinstance(self.failure, RefusedKey):
+            raise FsError(errno.EACCES, str(self.failure))
         if self.failure is not None and self.failure.exit_code == ExitCode.DENIED:
             raise FsError(errno.EACCES, "the cluster refuses the identity of this access key")
         raise FsError(errno.ENOTCONN, "the gateway cannot reach the directory of this access key; see its log")
@@ -99,14 +105,16 @@ class KeyTenant(Generic[State]):
     def tick(self, now_s: float) -> bool:
         """Expire old state and allow a new attempt to connect. Call this every POLL_S.
 
-        Returns whether the tenant has been disconnected for so long that it must be replaced.
+        Returns whether the tenant must be replaced, because its client has stopped or has long been disconnected. The new
+        client attaches with the same identity, so the grant decides whether the key may use what is now at its path.
         """
         self.failure = None
-        if self._connection is not None:
-            tree, state = self._connection
-            state.expire(now_s)
-            self._disconnected_s = 0.0 if tree.is_connected else self._disconnected_s + POLL_S
-        return self._disconnected_s > CUT_OFF_S
+        if self._connection is None:
+            return False
+        tree, state = self._connection
+        state.expire(now_s)
+        self._disconnected_s = 0.0 if tree.is_connected else self._disconnected_s + POLL_S
+        return tree.has_stopped or self._disconnected_s > CUT_OFF_S
 
     async def close(self) -> None:
         """Close the connection permanently. Requests in progress fail."""

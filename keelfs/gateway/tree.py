@@ -164,6 +164,11 @@ class Tree:
         return self._meta.connected
 
     @property
+    def has_stopped(self) -> bool:
+        """Whether the client has given up, for example because another directory is now at its path."""
+        return self._meta.connector.has_stopped
+
+    @property
     def may_change(self) -> bool:
         """Whether the grant allows more than reading and adding."""
         return self._meta.terms.read_write

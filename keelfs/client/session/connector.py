@@ -92,6 +92,11 @@ class Connector:
         self._is_detached = False  # the server has confirmed the detach
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
+    @property
+    def has_stopped(self) -> bool:
+        """Whether this client will never attach again, because it was closed or its volume can no longer be used."""
+        return self._task is not None and self._task.done()
+
     async def start(self) -> None:
         """Attach with a new session. Raises ClientError with a complete message for the user."""
         connection = await self._search_first()

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.kit.real.gateways import SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
+from tests.kit.real.gateways import SECRET, Gateway, Keys, everything_in, keys_of, login, refused, upload_parts
 from tests.kit.waiting import wait_for
 
 pytestmark = [pytest.mark.full, pytest.mark.needs("fuse")]
@@ -74,6 +75,28 @@ def test_a_key_acts_as_the_user_of_its_grant_until_the_grant_is_revoked(
     assert status(gateway, "team") == 200
 
 
+def test_a_key_serves_a_new_directory_only_after_its_grant_is_renewed(
+    gateway: Gateway, keys: Keys, folder: Path, bucket: str
+) -> None:
+    for name in ("renewed", "former"):
+        keys.grant(name, f"team/{bucket}", bucket="mine")
+    with Gateway(keys, "webdav") as dav:
+
+        def statuses(key: str, name: str) -> set[int]:
+            return {status(gateway, key, f"/mine/{name}"), dav.send("GET", f"/{name}", login(key))[0]}
+
+        (folder / "old").write_text("old")
+        wait_for(lambda: statuses("renewed", "old") == statuses("former", "old") == {200}, "the keys", every_s=0.05)
+        shutil.rmtree(folder)
+        folder.mkdir()
+        (folder / "new").write_text("new")
+        wait_for(lambda: statuses("renewed", "new") == statuses("former", "new") == {403}, "the refusals", every_s=0.05)
+        keys.cluster.keelfs("grant", "add", "renewed", f"{keys.cluster.url}/team/{bucket}")
+        wait_for(lambda: statuses("renewed", "new") == {200}, "the new directory", every_s=0.05)
+        assert statuses("renewed", "old") == {404}
+        assert statuses("former", "new") == statuses("former", "old") == {403}
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="the gateway must run as root")
 def test_no_key_acts_as_root_unless_it_says_so(gateway: Gateway, keys: Keys, folder: Path, bucket: str) -> None:
     folder.chmod(0o777)
@@ -86,6 +109,7 @@ def test_no_key_acts_as_root_unless_it_says_so(gateway: Gateway, keys: Keys, fol
     assert [status(gateway, key, "/mine/private") for key in ("named", "silent", "squashed")] == [403] * 3
     assert (status(gateway, "silent"), status(gateway, "squashed")) == (403, 200)
     assert "names no user" in gateway.process.log.read_text()
+    assert b"names no user" in gateway.send("GET", "/", gateway.signed("GET", "/", key="silent"))[1]
     keys.cluster.keelfs("grant", "add", "squashed", f"{keys.cluster.url}/team/{bucket}", "--replace")
     wait_for(lambda: status(gateway, "squashed", "/mine/new") == 403, "the new grant", every_s=0.05)
     assert status(gateway, "squashed", "/mine/private") == 403
