@@ -266,8 +266,9 @@ class Policy:
 
 def replaced_message(grant: Grant) -> str:
     return (
-        f"the grant of {grant.name} for {_place(grant.volume, grant.path)} is for an earlier directory of that name; put that "
-        "one back, or have an administrator grant the new one with `keelfs grant add`, and mount it again"
+        f"the grant of {grant.name} for {_place(grant.volume, grant.path)} is for an earlier directory of that name; have an "
+        "administrator grant the new one with `keelfs grant add`, and mount it again. Or rename the earlier one back, or "
+        "restore it from the trash; a snapshot gives only a copy"
     )
 
 

@@ -113,6 +113,13 @@ def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption 
     others.require_all("sessions")
 
 
+def without_directory(client: AdminClient, name: str) -> list[Grant]:
+    """Return the grants of a name whose directory is gone, as far as the Raft groups answer."""
+    reply = client.grants(name)
+    _ask_other_groups(client, name, reply)
+    return list(map(grants.decode, reply.gone_json))
+
+
 def _ask_other_groups(client: AdminClient, name: str, reply: admin_pb2.ListGrantsReply) -> all_groups.Gathered[object]:
     """Add to `reply` what only the other Raft groups know: their sessions, and the directories of their volumes."""
     groups = reply.other_groups

@@ -22,6 +22,7 @@ from keelfs.base.quantity import parse_duration
 from keelfs.base.wording import second_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
+from keelfs.cli.commands.grant import without_directory
 from keelfs.cli.commands.grant_terms import TermOptions
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.client import attr
@@ -40,6 +41,10 @@ from keelfs.tls.certificates import CertificateError, load_certificates, read_fi
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 
 _GRANT_CHECK_TIMEOUT_S: Final = 3.0
+
+
+class _StaleGrant(ClientError):
+    """The directory of the grant that a token would use is gone."""
 
 
 def create(
@@ -164,7 +169,8 @@ def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
 def _ask_server(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> tuple[str, str]:
     """Return the binding to the token's directory, and a warning if the token will allow less than it states. Both may be "".
 
-    Without `cross`, also print the junctions at which the token stops.
+    Without `cross`, also print the junctions at which the token stops. Raises ClientError if the token could not mount,
+    because its directory is in another volume, or its grant's directory is gone.
     """
     try:
         with admin(addresses, timeout_s=_GRANT_CHECK_TIMEOUT_S, target=target) as client:
@@ -179,7 +185,7 @@ def _ask_server(token: Token, target: str, addresses: Sequence[str], *, cross: b
                     "",
                     f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is not",
                 )
-            live = live_grants(token.limit.name)
+            live = _usable(client, token.limit, live_grants(token.limit.name))
             if not cross:
                 junction.report_skipped("the token", junction.below(client, token.limit.volume, token.limit.path, cross=False))
             directory, warning = _directory(client, token.limit)
@@ -188,8 +194,25 @@ def _ask_server(token: Token, target: str, addresses: Sequence[str], *, cross: b
     except BelowJunction as error:
         message = f"this directory is in an attached volume; create the token for {error.translate(target)}, and mount that URL"
         raise ClientError(message, exit_code=ExitCode.USAGE) from error
+    except _StaleGrant:
+        raise
     except ClientError as error:
         return "", f"the token was not compared with its grant (--offline skips this): {error}"
+
+
+def _usable(client: AdminClient, limit: Grant, live: Sequence[Grant]) -> list[Grant]:
+    """Leave out the grants whose directory is gone. Raises _StaleGrant if only such grants cover the token."""
+    gone = without_directory(client, limit.name)
+    usable = [grant for grant in live if grant not in gone]
+    stale = covering_grant(live, limit.volume, limit.path)
+    if stale is not None and covering_grant(usable, limit.volume, limit.path) is None:
+        place = f"{stale.volume}/{os.fsdecode(stale.path)}".rstrip("/")
+        raise _StaleGrant(
+            f"the token could not mount, because the grant of {limit.name} for {place!r} is for a directory that was removed, "
+            "moved or replaced; have an administrator grant the new one with `keelfs grant add`, and repeat this command",
+            exit_code=ExitCode.DENIED,
+        )
+    return usable
 
 
 def _directory(client: AdminClient, limit: Grant) -> tuple[str, str]:

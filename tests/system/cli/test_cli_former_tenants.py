@@ -28,6 +28,10 @@ class Tenant:
         keelfs("grant", "add", "former", self._url)
         keelfs("token", "create", self._url, "--out", self._token)
 
+    def new_tokens(self):
+        """The attempts of an administrator and of the tenant to create a token from its grant."""
+        return [keelfs("token", "create", self._url, *who, check=False) for who in (("--grant", "former"), self._as_former)]
+
     def has_access(self):
         """Whether it has, by a session and by an admin call. All ways must agree with the list of grants."""
         ways = [
@@ -70,6 +74,23 @@ def test_only_the_granted_directory_is_covered(tmp_path):
         keelfs("file", "remove", f"{cluster.url}/kept", "--wait")
         keelfs("trash", "restore", cluster.url, "kept")
         assert tenant.has_access()
+
+
+def test_a_directory_that_a_snapshot_recreates_needs_a_new_grant_before_it_gets_tokens(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        mount = cluster.start_mounted()
+        team, tenant = mount / "team", Tenant(cluster, tmp_path, "team")
+        team.mkdir()
+        tenant.admit()
+        keelfs("snapshot", "create", mount, "before")
+        team.rmdir()
+        keelfs("snapshot", "restore", mount, "before")
+        assert not tenant.has_access()
+        for attempt in tenant.new_tokens():
+            assert (attempt.returncode, attempt.stdout, "keelfs grant add" in attempt.stderr) == (12, "", True), attempt.stderr
+        keelfs("token", "create", f"{cluster.url}/team", "--grant", "former", "--offline")
+        keelfs("grant", "add", "former", cluster.url)  # a wider grant takes the place of the stale one
+        assert [attempt.returncode for attempt in tenant.new_tokens()] == [0, 0]
 
 
 def test_a_new_volume_of_the_same_name_is_not_covered_but_the_same_one_from_a_dump_is(tmp_path):
