@@ -199,7 +199,8 @@ def test_a_volume_of_the_first_release_gets_the_new_counts_at_finalize(home: Pat
         new_server.start()
         assert answer(cluster, "quota", "get", top)["bytes_used"] == before
         assert answer(cluster, "quota", "get", top, "--user", UID)["limits"] is None
-        cluster.keelfs("cluster", "finalize", cluster.address)
+        assert "`keelfs status` names" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
+        assert "keelfs status" not in cluster.keelfs("cluster", "finalize", cluster.address).stderr
         wait_for(lambda: answer(cluster, "quota", "get", top)["bytes_used"] == du(top), "the new count")
         assert answer(cluster, "quota", "get", top)["files"] == 301
         with (top / "own").open("ab", buffering=0) as file:
