@@ -4543,22 +4543,28 @@ class HeldData(_message.Message):
     MIRROR_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     AFTER_START_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
     mirror: _builtins.str
     """The mirror's cluster ID. Empty for the backups."""
     bytes: _builtins.int
     """The size of the data."""
     after_start: _builtins.bool
     """The data waits for neither, but for the end of a StartHold."""
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `after_start`, the names of the volumes that have such data. The one with the most comes first."""
+
     def __init__(
         self,
         *,
         mirror: _builtins.str = ...,
         bytes: _builtins.int = ...,
         after_start: _builtins.bool = ...,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_start", b"after_start", "bytes", b"bytes", "mirror", b"mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_start", b"after_start", "bytes", b"bytes", "mirror", b"mirror", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from keelfs.base.paced import paced
 from keelfs.core import reads
-from keelfs.core.errors import CorruptState
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.paging import Paged
 from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
@@ -43,14 +43,14 @@ class HeldDeletions:
 
     def of_all_volumes(self) -> list[admin_pb2.HeldData]:
         """The result of the last count."""
-        return _to_messages(sum(self._sizes.values(), Counter()))
+        return self._to_messages(self._sizes)
 
     async def of_volume(self, volume: int) -> list[admin_pb2.HeldData]:
         """Recount, and return the held data of one volume. Falls back to the last count on a timeout. Raises CorruptState."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(INTERVAL_S):
                 await self._count()
-        return _to_messages(self._sizes.get(volume, Counter()))
+        return self._to_messages({volume: self._sizes.get(volume, Counter())})
 
     async def run(self) -> None:
         """Count until cancelled."""
@@ -88,9 +88,15 @@ class HeldDeletions:
             spans[_BACKUPS] = copied_ns, now_ns - (USUAL_LAG_S if self._archiver.error else BUSY_LAG_S) * 1e9
         return {holder: span for holder, span in spans.items() if span[0] < span[1]}
 
-
-def _to_messages(sizes: Counter[str]) -> list[admin_pb2.HeldData]:
-    return [
-        admin_pb2.HeldData(mirror="" if holder == _START else holder, bytes=size, after_start=holder == _START)
-        for holder, size in sizes.most_common()
-    ]
+    def _to_messages(self, sizes: dict[int, Counter[str]]) -> list[admin_pb2.HeldData]:
+        names = []
+        for volume in sorted(sizes, key=lambda volume: -sizes[volume][_START]):
+            if sizes[volume][_START]:
+                with contextlib.suppress(FsError, CorruptState):  # it may have been destroyed since the count
+                    names.append(reads.volume(self._resources.store, volume).name)
+        return [
+            admin_pb2.HeldData(bytes=size, after_start=True, volumes=names)
+            if holder == _START
+            else admin_pb2.HeldData(mirror=holder, bytes=size)
+            for holder, size in sum(sizes.values(), Counter[str]()).most_common()
+        ]

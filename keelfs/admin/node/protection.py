@@ -27,6 +27,7 @@ LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
 FREE_SPACE: Final = "enlarge the store, or free space in it: `keelfs usage --bucket` shows what uses it"
+_VOLUMES_NAMED: Final = 10  # in one warning
 _RELEASE: Final = (
     "Removed data stays until the backups have the removal. `keelfs gc URL --delete --ahead-of-backups` frees it in a full "
     "store, but the latest backup then lacks it until it has caught up"
@@ -206,12 +207,23 @@ def _group_problems(group: GroupBackups, in_pods: bool | None = None) -> Iterato
         yield "a rehearsal is overdue", Problem(ProblemKind.REHEARSAL_FAILED, "", text, advice)
 
 
+def _held_after_start(held: admin_pb2.HeldData) -> Problem:
+    names, others = held.volumes[:_VOLUMES_NAMED], len(held.volumes) - _VOLUMES_NAMED
+    whose = f" of {'volume' if len(names) == 1 else 'volumes'} {', '.join(names)}" if names else ""
+    whose += f" and {others} more" if others > 0 else ""
+    text = (
+        f"{size_text(held.bytes)} of deleted data{whose} stay in the store for as long as the trash keeps files, because the "
+        "servers have started, and cannot tell a reboot from a clone"
+    )
+    advice = held_advice(names[0] if names else "VOLUME") + (", and likewise for the others" if len(names) > 1 else "")
+    return Problem(ProblemKind.DELETIONS_HELD, "start", text, f"wait, or, {advice}")
+
+
 def held_deletions(held: admin_pb2.HeldData) -> Problem:
     """Describe what keeps deleted data in the store, and how to free that space."""
-    text = f"{size_text(held.bytes)} of deleted data stay in the store"
     if held.after_start:
-        text += " for as long as the trash keeps files, because the servers have started, and cannot tell a reboot from a clone"
-        return Problem(ProblemKind.DELETIONS_HELD, "start", text, f"wait, or, {held_advice('VOLUME')}")
+        return _held_after_start(held)
+    text = f"{size_text(held.bytes)} of deleted data stay in the store"
     mirror = held.mirror[:8]
     if not mirror:
         advice = "repair or enlarge their store, or choose another with `keelfs backup setup SERVER --store STORE`"

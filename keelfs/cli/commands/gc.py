@@ -43,6 +43,7 @@ _MEANING = {
     "leaked": "unused",
     "unknown": "unknown name or number; never removed",
 }
+_HELD = "deleted data; a start of the servers may hold it back, see `keelfs volume claim`"
 _RELEASED = (
     "warning: the volume's mounts now delete the data that was removed so far. If the servers are lost before the backups have "
     "caught up, a restore brings those files back without their data. Earlier backups stay complete"
@@ -128,15 +129,15 @@ def gc(
                         removed = garbage.ObjectCount(removed.objects + deleted.objects, removed.bytes + deleted.bytes)
                 unfreed += _why_unfreed(client, volume, store, report)
         steps.finish()
-    _report(describe(volume.name, report, removed), unfreed, delete=delete, as_json=as_json)
+    _report(describe(volume.name, report, removed), unfreed, delete=delete, is_held=volume.HasField("hold"), as_json=as_json)
 
 
-def _report(facts: dict[str, Any], unfreed: list[str], *, delete: bool, as_json: bool) -> None:
+def _report(facts: dict[str, Any], unfreed: list[str], *, delete: bool, is_held: bool, as_json: bool) -> None:
     """Print the result. Exits with PARTIAL if there are reasons why space was not freed."""
     if as_json:
         emit_json(facts)
     else:
-        _show(facts, delete)
+        _show(facts, delete, is_held)
     for text in unfreed:
         fail(text)
     if unfreed:
@@ -199,8 +200,9 @@ def describe(volume: str, report: GarbageReport, removed: ObjectCount) -> dict[s
     }
 
 
-def _show(facts: dict[str, Any], delete: bool) -> None:
-    rows = [(name, facts[name]["objects"], size_text(facts[name]["bytes"]), text) for name, text in _MEANING.items()]
+def _show(facts: dict[str, Any], delete: bool, is_held: bool) -> None:
+    meanings = _MEANING | {"queued": _HELD} if is_held else _MEANING
+    rows = [(name, facts[name]["objects"], size_text(facts[name]["bytes"]), text) for name, text in meanings.items()]
     emit_table("", ("objects", "count", "size", "what they are"), rows)
     for name in facts["unknown_names"]:
         emit_fields([("unknown", name)])

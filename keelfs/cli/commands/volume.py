@@ -386,15 +386,16 @@ def move_volume(
 
 
 def claim_volume(
-    url: UrlArgument,
+    target: TargetArgument,
     force: Annotated[bool, typer.Option("--force", help="Even if the other cluster may still run.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Adopt a volume's objects from a lost cluster, or from another copy of this cluster's disks."""
+    """Let a volume delete data again after a restart, or adopt its objects from a lost cluster or a copy of its disks."""
     from keelfs.admin.stores.store_owner import Effort, confirm_history, take_ownership_at
 
-    with cluster_client(url, admin_at) as client:
-        volume = client.volume(VolumeUrl.parse(url).volume)
+    url = volume_of(target)
+    with cluster_client(str(url), admin_at, target) as client:
+        volume = client.volume(url.volume)
         take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
         if confirm_history(client, volume):
             say("this cluster now deletes data that only the other copy needs. Run `keelfs fsck` to find data that is gone")

@@ -194,6 +194,11 @@ def test_space_can_be_freed_while_a_limit_is_exceeded(home: Path, limit: str) ->
         wait_for(lambda: not subprocess.run(write, check=False).returncode, "room for a new file")
 
 
+def test_a_volume_can_be_claimed_by_its_mount_point(home: Path) -> None:
+    with Cluster(home) as cluster:
+        assert "belong to this cluster" in cluster.keelfs("volume", "claim", cluster.start_mounted()).stderr
+
+
 def test_forgetting_an_offline_mirror_releases_held_deletions(home: Path) -> None:
     with Cluster(home) as cluster:
         top = cluster.start_mounted()

@@ -233,6 +233,27 @@ def test_a_hold_covers_the_slices_of_a_loaded_dump() -> None:
 # --- known copies ---
 
 
+async def test_status_and_gc_say_which_volume_a_start_holds(
+    bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def gc_output() -> str:
+        await asyncio.to_thread(gc, url(site), processes=1, admin_at=site.admin)
+        return capsys.readouterr().out
+
+    async with server(tmp_path / "original") as site:
+        await truncate(site, 1)
+
+        async def warnings() -> list[str]:
+            return [str(warning) for warning in (await verdict(site)).warnings if "volume claim" in str(warning)]
+
+        [warning] = await until(warnings)
+        assert "of volume vol " in warning
+        assert "keel://SERVER/vol`" in warning
+        assert "remove it soon" not in await gc_output()
+        await claim(site)
+        assert "remove it soon" in await gc_output()
+
+
 @pytest.mark.parametrize("kind", ["files", "machine", pytest.param("files of 0.5.0", marks=pytest.mark.full)])
 async def test_a_known_copy_deletes_nothing_until_it_is_claimed(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
