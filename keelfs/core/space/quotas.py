@@ -276,6 +276,6 @@ def _budgets_of(txn: ReadTxn, inode: Inode, parent_of: Callable[[int], int]) -> 
     """Return the accounts whose budgets pay for a file that was removed, alone or with its tree."""
     if inode.flags & TRASHED or not inode.nlink:
         return set(removal.accounts if (removal := budgets.find(txn, inode.ino)) else ())
-    trash = txn.get(keys.trash(inode.volume))
-    entries = [] if trash is None else removals.entries_above(txn, inode, codec.decode_trash(trash).ino, parent_of)
+    trash = 0 if (value := txn.get(keys.trash(inode.volume))) is None else codec.decode_trash(value).ino
+    entries = removals.entries_above(txn, inode, trash, parent_of, detached=is_exact(txn))
     return {key for entry in entries for key in entry.accounts}

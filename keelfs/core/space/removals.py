@@ -22,13 +22,14 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 _ENTRY_LEVELS: Final = 4  # The depth of an entry in the trash, whose path is .trash/HOUR/UID/ENTRY.
 
 
-def entries_above(txn: ReadTxn, inode: Inode, trash: int, parent_of: Callable[[int], int]) -> list[Removal]:
-    """Return the records of the trash entries that contain a name of a file."""
+def entries_above(txn: ReadTxn, inode: Inode, trash: int, parent_of: Callable[[int], int], *, detached: bool) -> list[Removal]:
+    """Return the records of the trash entries that contain a name of a file. With `detached`, detached trees count too."""
     # Such an entry is among the top levels of the first chain of ancestors that reaches it, so only those levels are checked.
     chains = [chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(txn, inode), parent_of)]
     has_trash = trash in [chain[-1] for chain in chains if chain]
     records = [budgets.find(txn, ino) for chain in chains for ino in chain] if has_trash else []
-    return [record for record in records if record is not None and record.stage is Stage.KEPT]
+    tops = [budgets.find(txn, chain[-1]) for chain in chains if chain and detached]
+    return [record for record in records if record is not None and record.stage is Stage.KEPT] + [*filter(None, tops)]
 
 
 class Removals:
@@ -170,14 +171,15 @@ class Removals:
 
     def require_growth(self, inode: Inode, more_bytes: int, is_journaled: bool) -> None:
         """Raise EDQUOT if the file was removed, and growing it by `more_bytes` would exceed one of its former quotas."""
+        detached = self._accounts.is_exact  # such a tree can stay for long, for example after a failover
         if inode.flags & TRASHED or not inode.nlink:
             removals = [budgets.find(self._txn, inode.ino)]
-        elif not self._accounts.trash(inode.volume):
+        elif not ((trash := self._accounts.trash(inode.volume)) or detached):
             return
         elif inode.parent:
-            removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
+            removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=detached)]
         else:
-            removals = [*entries_above(self._txn, inode, self._accounts.trash(inode.volume), self._accounts.parent_of)]
+            removals = [*entries_above(self._txn, inode, trash, self._accounts.parent_of, detached=detached)]
         # Not a set: accounts are written in the order in which they were opened, and that must be the same on all replicas.
         for key in dict.fromkeys(key for removal in removals if removal is not None for key in removal.accounts):
             account = self._accounts.by_key(key)

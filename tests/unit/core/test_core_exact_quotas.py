@@ -506,3 +506,16 @@ def test_the_order_of_writes_after_the_growth_of_a_removed_file_does_not_depend_
         with monkeypatch.context() as patch:
             written = owners_written(volume, patch, *changes)
         assert written == [keys.owner(volume.volume, kind, uid) for kind in (keys.USER, keys.GROUP)]
+
+
+@pytest.mark.parametrize("has_link", [False, True])
+def test_a_file_in_a_tree_that_waits_for_its_deletion_cannot_grow_beyond_the_quota(has_link):
+    volume = Volume()
+    volume.mkdir("q", "q/tree")
+    volume.limit("q", 16)
+    ino = volume.file("q/tree/log", 4)
+    assert not (has_link and volume.link(ino, "q/tree/link"))
+    assert not volume.do(e.RemoveTree(*volume.place("q/tree"), True, ROOT)).errno
+    room = volume.room(ino)
+    assert (volume.grow(ino, 4 + room + 1), volume.grow(ino, 4 + room)) == (errno.EDQUOT, 0)
+    assert 12 <= room <= 32  # the quota, and the budget for removed files
