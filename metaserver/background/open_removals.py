@@ -2,7 +2,7 @@
 
 A file is looked at when it loses its last name, when a directory above that moves, and when a session may have closed it. A
 volume without limits is left alone until it gets one. A new leader keeps the records until the earlier sessions have reported
-their open files.
+their open files, unless a session closes the file.
 
 A file that has gone to the trash with its whole tree still has its name there. It is split off (trashed_trees.py) if it is
 open, or if it loses its last other name and its owner has a quota.
@@ -98,7 +98,7 @@ class OpenRemovals:
 
     def freed(self, ino: int) -> None:
         """Note that the last session has released an inode, or that a presumption has ended."""
-        if ino in self._watched:
+        if ino in self._watched or not (self._orphans.knows_openers(ino) or self._txn.get(keys.unnamed(ino)) is None):
             self._look_at(ino)
             if not self._open_files.held(ino):
                 self._closed.add(ino)
@@ -114,10 +114,8 @@ class OpenRemovals:
             inode, record = footprint.find(self._txn, ino), unnamed.find(self._txn, ino)
             assert inode is not None
             assert record is not None
-            owners = unnamed.owners_of(inode)
-            if self._may_change(inode.volume) and not limited.isdisjoint(
-                (keys.ledger(inode.volume), *owners, *record.accounts)
-            ):
+            is_due = self._may_change(inode.volume) and (inode.flags & TRASHED or self._orphans.knows_openers(ino))
+            if is_due and not limited.isdisjoint((keys.ledger(inode.volume), *unnamed.owners_of(inode), *record.accounts)):
                 return True
         return False
 
@@ -184,7 +182,7 @@ class OpenRemovals:
     def _operation(self, ino: int) -> ops.CountRemoved | None:
         """Return the operation that corrects a file's record, if that is wrong."""
         is_open = self._open_files.count_of_inode(ino) > 0
-        if not is_open and (self._open_files.held(ino) or self._orphans.is_in_grace):
+        if not is_open and (self._open_files.held(ino) or not (ino in self._closed or self._orphans.knows_openers(ino))):
             return None  # `freed` or `survey` follows when this is known
         if not is_open:
             self._watched.discard(ino)

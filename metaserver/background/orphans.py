@@ -6,8 +6,8 @@ updated from the results of every entry.
 Reap operations are batched, and join the next log entry. So a program that removes many files does not wait for the reaping,
 and its next operation finds the space free.
 
-A new leader reaps nothing until every earlier session has reconnected or expired, because only the clients know which files
-they have open.
+A new leader reaps no earlier file until every earlier session has reconnected or expired, because only the clients know which
+files they have open. A session that is still away cannot have a file open that was made under this leader.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from keelfs.base.bounded import Recent
 from keelfs.base.events import Notifier
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
@@ -39,6 +40,8 @@ _log = get_logger(__name__)
 BATCH: Final = 256
 CHUNKS_PER_REAP: Final = 256  # chunk records removed from one inode per step
 _RETRY_S: Final = 1.0
+_NEW_MAX: Final = 1 << 18  # a new file that is forgotten waits like an earlier one
+_MAKING: Final = (ops.Create, ops.TmpFile)
 
 
 class Orphans:
@@ -54,6 +57,7 @@ class Orphans:
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became reapable
         self._reaping: set[int] = set()  # orphans in a proposed Reap that might not be fully removed yet
         self._grace = True
+        self._new = Recent[int, bool](_NEW_MAX)  # the files that were made during the grace period
         self._grace_ended = Notifier()
         self._wake = asyncio.Event()
 
@@ -61,10 +65,9 @@ class Orphans:
     def count(self) -> int:
         return len(self._orphans)
 
-    @property
-    def is_in_grace(self) -> bool:
-        """Whether earlier sessions may have files open that they have not reported yet."""
-        return self._grace
+    def knows_openers(self, ino: int) -> bool:
+        """Whether every session that may have the file open has reported its open files."""
+        return not self._grace or bool(self._new.peek(ino))
 
     def load(self, inodes: Iterable[int]) -> None:
         """Load the orphans from the state, at the start or after a volume has arrived. Call `end_grace` afterwards."""
@@ -90,14 +93,20 @@ class Orphans:
             self.load(reads.orphans(self._txn))
         if not self._grace:
             return
-        self._grace = False
+        self._grace, self._new = False, Recent(_NEW_MAX)
         self._grace_ended.notify_all()
         for ino in sorted(self._orphans):
             self.freed(ino)
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys(types_that(Does.ORPHAN), self._on_named)
+        return {**dict.fromkeys(types_that(Does.ORPHAN), self._on_named), **dict.fromkeys(_MAKING, self._on_made)}
+
+    def _on_made(self, item: Item, result: Result) -> None:
+        if self._grace and result.inode is not None and not (result.existed or result.again):
+            self._new.put(result.inode.ino, True)
+        if isinstance(item.op, ops.TmpFile):
+            self._on_named(item, result)
 
     def _on_named(self, _: Item, result: Result) -> None:
         """Update the set with the inodes that lost their last name, or got one again."""
@@ -115,7 +124,7 @@ class Orphans:
 
     def freed(self, ino: int) -> None:
         """Queue the inode for reaping if it is an orphan that no session has open."""
-        if ino in self._orphans and not self._grace and not self._is_open(ino):
+        if ino in self._orphans and self.knows_openers(ino) and not self._is_open(ino):
             self._ready[ino] = None
             self._wake.set()
 

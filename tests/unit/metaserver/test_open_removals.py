@@ -86,3 +86,21 @@ async def test_a_new_quota_of_a_group_leaves_out_a_tree_that_is_already_in_the_t
         await stub.SetQuota(admin_pb2.SetQuotaRequest(account=group, bytes=SIZE))
         await until(lambda: find(harness.server.store, inside).flags & TRASHED)
         assert (await stub.GetQuota(group)).files == 1
+
+
+@pytest.mark.parametrize("trash_days", [0, 1])
+async def test_a_session_that_is_away_after_a_restart_holds_only_earlier_files(tmp_path, trash_days):
+    async with serving(tmp_path, volume=False) as harness:
+        await harness.make_volume(trash_days=trash_days)
+        await limit(harness)
+        away = await harness.peer()
+        earlier = ino_of(await away.change(tmpfile=pb.TmpFile(parent=away.root, mode=0o600)))
+    async with serving(tmp_path, volume=False) as harness:
+        peer = await harness.peer()
+        removed = await remove_while_open(peer)
+        temporary = ino_of(await peer.change(tmpfile=pb.TmpFile(parent=peer.root, mode=0o600)))
+        await until(lambda: is_counted(harness, removed) and is_counted(harness, temporary))
+        await peer.send(pb.ClientFrame(released=[removed, temporary]))
+        await until(lambda: not is_counted(harness, removed) and not is_counted(harness, temporary))
+        assert not harness.server.leader_state.background.orphans.knows_openers(earlier)
+        assert find(harness.server.store, earlier) is not None

@@ -73,11 +73,14 @@ class Parts:
 
 
 @asynccontextmanager
-async def running(grace=False):
+async def running(grace=False, earlier=()):
+    """`earlier` names the files that an earlier leader has made."""
     bench = Bench()
     await bench.make_volume()
+    session = await bench.open_session()
+    made = [await bench.change(session, ops.Create(bench.volume.root, name, 0o644, 0, True, ops.ROOT)) for name in earlier]
     parts = Parts(bench)
-    parts.session = await bench.open_session()
+    parts.session, parts.earlier = session, [result.inode.ino for result in made]
     if not grace:
         parts.orphans.end_grace()
     task = asyncio.create_task(parts.orphans.run())
@@ -143,9 +146,9 @@ async def test_an_open_that_races_with_the_reaper_keeps_the_file_or_is_refused()
     assert 0 < refused < 30
 
 
-async def test_no_orphan_is_reaped_during_the_grace_period():
-    async with running(grace=True) as parts:
-        still_open, closed = await create_file(parts, b"held"), await create_file(parts, b"free")
+async def test_no_earlier_file_is_reaped_during_the_grace_period():
+    async with running(grace=True, earlier=[b"held", b"free"]) as parts:
+        still_open, closed = parts.earlier
         await unlink(parts, b"held")
         await unlink(parts, b"free")
         for _ in range(20):
