@@ -166,6 +166,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.background.sweeper,
             self.background.deletes,
             self.tables.reservations,
+            self.tables.reservations.places,
             self.tables.interest,
             self.catalog,
             self.moving,

@@ -93,7 +93,7 @@ class Overdrafts:
         self._count(claim, -1)
         if not (isinstance(outcome, Result) and outcome.overdraft_bytes):
             return
-        self._reservations.outdate(session)
+        self._reservations.places.outdate(session)
         full: list[bytes] = []
         with contextlib.suppress(CorruptState):
             inodes = [part.inode for part in outcome.parts or (outcome,) if part.inode is not None]

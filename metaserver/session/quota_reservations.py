@@ -36,6 +36,7 @@ from keelfs.core.model import Inode
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.session.known_places import KnownPlaces
 
 #: Beyond what it needs now, a session gets at most this fraction (1/SHARE) of the free quota.
 SHARE: Final = 4
@@ -98,6 +99,7 @@ class Reservations:
         self._holds: dict[tuple[int, int], dict[bytes, int]] = {}  # (session, seq) of a change -> bytes by account key
         self._held_for_changes: Counter[bytes] = Counter()  # the sums of `_holds`
         self._next_pool = clock_ns()  # so that no pool has the number of an earlier leadership's pool
+        self.places: Final = KnownPlaces(txn, clock_ns, self.limited, mounts.announce_limits_to)
 
     @property
     def held(self) -> int:
@@ -141,6 +143,7 @@ class Reservations:
         Raises FsError: EAGAIN when other sessions were asked to return quota, EDQUOT or ENOSPC when none is left. A
         renewal is never refused: it gets what is free."""
         bounds = quotas.byte_limits(self._txn, inode, self._clock_ns())
+        self.places.asked(session, inode, bounds)
         if not bounds:
             return 0, 0
         pool = self._pool(session, tuple(sorted((key, bound.times) for key, bound in bounds.items())))
@@ -186,10 +189,6 @@ class Reservations:
         pool = self._pools.get(number)
         return pool if pool is not None and pool.session == session else None
 
-    def outdate(self, session: int) -> None:
-        """Make a session give up its unused quota, and ask again which limits apply to its files."""
-        self._mounts.announce_limits_to(session)
-
     def begin_commit(self, session: int, seq: int, number: int, size: int) -> None:
         """Record that a commit in progress will take `size` bytes out of pool `number` if it succeeds.
 
@@ -203,6 +202,7 @@ class Reservations:
 
     def drop_session(self, session: int) -> None:
         """Release the pools of a session that has ended or reconnects on another stream."""
+        self.places.drop_session(session)
         for pool in self._by_session.pop(session, {}).values():
             self._change(pool, -pool.held)
             del self._pools[pool.number]

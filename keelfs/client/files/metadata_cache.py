@@ -407,6 +407,7 @@ class MetadataCache:
         if (file := self.files.get(ino)) is not None:
             file.attr_dropped = True
             file.pages_dropped |= data
+            self.reservation.doubt(ino)
         if data:
             self.pages.drop(ino)
         if self.kernel is not None:

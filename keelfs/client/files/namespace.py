@@ -231,9 +231,9 @@ class Namespace:
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
         mkdir = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
-        tick = self._attrs.tick
+        tick, epoch = self._attrs.tick, self._cache.reservation.epoch
         attr, _ = await self.make(pb.Request(mkdir=mkdir), parent, name)
-        self._cache.reservation.directory_created(attr.ino, parent)
+        self._cache.reservation.directory_created(attr.ino, parent, epoch)
         if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
             self._dirs.mark_empty(attr.ino)
         return attr

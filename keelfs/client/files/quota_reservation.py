@@ -7,6 +7,8 @@ If the volume has no limits, `limited` is false, and a write checks nothing else
 Rules
  - If a reservation is wrong or missing, the commit takes the usage beyond the limit (core/overdraft.py). The leader then
    announces the limits again. After each announcement, the mount returns its unused quota, and so asks before its next write.
+ - The leader also announces them when a move changes the limits of a place that the mount knows. It does so only once
+   (metaserver/session/known_places.py), so an answer that an announcement may have overtaken serves one write and is not kept.
  - The pages of a mapping cannot be refused any more. Those that do not fit *overdraw* their pool.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
@@ -43,8 +45,8 @@ if TYPE_CHECKING:
 UNIT: Final = 4096
 STEP_MIN: Final = 1 << 20
 STEP_MAX: Final = 64 << 20
-#: How long the mount caches which pool applies in a directory. The time is limited because the directory may be moved under
-#: other limits.
+#: How long the mount caches which pool applies in a directory. The time is limited because some changes are not announced, such
+#: as the end of a grace period.
 PLACE_S: Final = 30.0
 PLACES_MAX: Final = 10_000
 IDLE_S: Final = 2.0
@@ -110,6 +112,7 @@ class QuotaReservation:
         self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # the requests of a running renewal, with their inodes
         self._alarm = Alarm(self._tick, clock)
         self.limited = meta.attachment.limited
+        self.epoch = 0  # how often the mount has forgotten which limits apply where
         #: The numbers of the pools that mappings have overdrawn, with the bytes that they may still take without asking.
         self.overdrafts: dict[int, int] = {}
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, description: None
@@ -140,6 +143,14 @@ class QuotaReservation:
         The caller holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata
         service.
         """
+        epoch = self.epoch
+        try:
+            return await self._reserve(file, offset, length, may_be_short)
+        finally:
+            if epoch != self.epoch:  # only now, so that a stream of moves cannot starve the write
+                self.doubt(file.ino)
+
+    async def _reserve(self, file: OpenFile, offset: int, length: int, may_be_short: bool) -> int:
         deadline_s = self._now() + GIVE_UP_S
         backoff = Backoff(_RETRY)
         asks_for_pool = False
@@ -255,6 +266,7 @@ class QuotaReservation:
         share = self._shares.get(file.ino)
         needed_bytes = units(growth) if share is None or not growth else max(share.lacks(growth) - share.pool.idle, 0)
         wanted_bytes = needed_bytes + (share.pool.step if share is not None else STEP_MIN)
+        epoch = self.epoch
         response = await self._meta.read(
             pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=needed_bytes, wanted=wanted_bytes))
         )
@@ -263,7 +275,7 @@ class QuotaReservation:
             return pool, False
         pool.step = min(2 * pool.step, STEP_MAX) if response.granted_bytes >= wanted_bytes else STEP_MIN
         attr = self.attr_of(file.ino)
-        if attr is not None:
+        if attr is not None and epoch == self.epoch:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         share = self._shares.get(file.ino)
         if share is not None:
@@ -294,9 +306,9 @@ class QuotaReservation:
         return cached[0] if cached is not None and cached[1] > self._now() else None
 
     def _place(self, attr: Attr) -> Place:
-        """Return a key that files under the same limits share. A hard-linked file has its own key for each link count."""
+        """Return a key that files under the same limits share. A removed or hard-linked file has one per link count."""
         fields = attr.fields
-        directory = parent_of(attr) or -fields.ino
+        directory = (fields.nlink and parent_of(attr)) or -fields.ino
         while (parent := self._new_directories.get(directory)) is not None:
             directory = parent
         return (directory, fields.uid, fields.gid, fields.nlink)
@@ -352,13 +364,19 @@ class QuotaReservation:
 
     # --- directories --------------------------------------------------------------------------------------------------
 
-    def directory_created(self, directory: int, parent: int) -> None:
-        """Record that a new directory is under the limits of its parent."""
-        if self.limited:
+    def directory_created(self, directory: int, parent: int, epoch: int) -> None:
+        """Record that a new directory is under the limits of its parent. `epoch` is from before the request."""
+        if self.limited and epoch == self.epoch:
             self._new_directories.put(directory, parent)
+
+    def doubt(self, ino: int) -> None:
+        """Make a file's next growth ask for its pool, because it may have another place or owner."""
+        if (share := self._shares.get(ino)) is not None:
+            share.is_in_doubt = True
 
     def moved(self) -> None:
         """Forget which limits apply where, after a directory was moved to another parent."""
+        self.epoch += 1
         self._places.clear()
         self._new_directories.clear()
         for share in self._shares.values():

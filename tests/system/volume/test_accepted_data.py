@@ -208,6 +208,31 @@ def test_buffered_data_is_stored_although_its_quota_changes(cluster: Cluster, he
     assert final.read_bytes() == DATA
 
 
+@pytest.mark.usefixtures("trash")
+@pytest.mark.parametrize("way", ["renamed", "restored", "unnamed"])
+def test_a_writer_is_stopped_when_another_mount_moves_its_directory_into_a_quota(here: Path, there: Path, way: str) -> None:
+    """Regression: its mount went on without reservations, for hundreds of MiB."""
+    for name in ("small", "free"):
+        (there / name).mkdir()
+    limit(there / "small", "--bytes", "4MiB")
+    path, flags = (here / "free", os.O_TMPFILE) if way == "unnamed" else (here / "free/f", os.O_CREAT)
+    with open(os.open(path, flags | os.O_RDWR), "wb", buffering=0) as file:
+        file.write(bytes(MIB))
+        os.fsync(file.fileno())
+        file.write(b"x")
+        if way == "restored":
+            keelfs("file", "remove", there / "free")
+            keelfs("trash", "restore", there, "free", "--to", there / "small")
+        else:
+            (there / "free").rename(there / "small/free")
+        wait_for(lambda: used(there / "small") >= MIB, "the file to count")
+        os.mkdir(here / "barrier")  # its answer follows the announcement
+        with pytest.raises(OSError, match="quota"):
+            file.writelines([bytes(MIB)] * 8)
+        os.fsync(file.fileno())
+        assert 4 * MIB <= file.tell() == os.fstat(file.fileno()).st_size <= 4 * MIB + 4096
+
+
 @pytest.mark.parametrize("call", ["link", "chown"])
 def test_a_call_that_would_bring_buffered_data_into_a_quota_is_refused(here: Path, call: str) -> None:
     (here / "small").mkdir()

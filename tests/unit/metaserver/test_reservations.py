@@ -46,6 +46,9 @@ class Stage:
     def announce_limits(self, volume: int, limited: bool) -> None:
         self.announcements.append((volume, limited))
 
+    def announce_limits_to(self, session: int) -> None:
+        raise AssertionError("nothing moves here")
+
     def ask_to_return(self, session: int, pool: int) -> bool:
         self.return_requests.append((session, pool))
         return session not in self.unreachable
