@@ -4616,7 +4616,7 @@ class Response(_message.Message):
     existed: _builtins.bool
     """Create has opened an existing file."""
     removed: _builtins.bool
-    """The opened file has no name any more, or is in the trash."""
+    """The opened file has no name outside the trash. GetAttr says this only of a file with several names."""
     unacknowledged: _builtins.bool
     """Other mounts may still show the old contents or size. AwaitAcknowledged waits for them."""
     has_more: _builtins.bool

@@ -104,6 +104,7 @@ class SquashedCalls(OperationsWrapper):
         with ignoring(errno.ENOENT):
             response = await self._cache.meta.read(request)
             attr = await self._cache.shown(self._cache.learn(response.attr, tick))
+            self._files.names.note_in_trash(parent, name, attr, self._anon)
             return self._files.names.trash.note_lookup(parent, attr, self._anon)
         return None
 

@@ -25,13 +25,13 @@ from keelfs.core.declaration import May
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode.ancestors import REACH
-from keelfs.core.inode.inode_flags import APPEND, require_unprotected
+from keelfs.core.inode.inode_flags import APPEND, BARRED, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE, others_may_link
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, RENAME_RESTORE, Inode
 from keelfs.core.operations import REQUESTS
 from keelfs.core.snapshots import catalog
-from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.snapshots.namespace import WithSnapshots, split
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.tree.old_places import has_hidden_entries
@@ -50,6 +50,7 @@ _V: Final = SetAttrValid
 _NOW: Final = int(_V.ATIME_NOW | _V.MTIME_NOW)
 _TOUCH: Final = int(_NOW | _V.ATIME | _V.MTIME)
 _TRUNCATE: Final = int(_V.SIZE | _V.KILL_SUIDGID)
+CLOSED_SNAPSHOT: Final = "permission denied: a directory above the snapshot kept you out at its time; ask an administrator"
 
 
 class Forbidden(FsError):
@@ -168,6 +169,8 @@ class Guard:
         The error is a Forbidden, which is counted as a refusal. A removed inode gets a plain FsError instead, because
         well-behaved mounts also ask for removed inodes.
         """
+        if inode.flags & BARRED and self.subtree.may_enter(split(inode.ino)[1]) and self.subtree.hides(inode):
+            return Forbidden(errno.EACCES, CLOSED_SNAPSHOT)  # the session can list this snapshot
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
         return error if is_removed else Forbidden(error.errno, error.detail)

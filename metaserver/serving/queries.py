@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
@@ -21,7 +22,7 @@ from keelfs.core.context import gone
 from keelfs.core.data import digests
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode import protection
+from keelfs.core.inode import ancestors, protection
 from keelfs.core.inode.inode_flags import BARRED, TRASHED
 from keelfs.core.inode.permission import READ, WRITE, require
 from keelfs.core.lifecycle import new_data
@@ -35,6 +36,7 @@ from keelfs.core.space import quotas
 from keelfs.core.tree import barriers
 from keelfs.core.tree.directory import find as find_entry
 from keelfs.core.tree.old_places import OldPlaces, has_hidden_entries
+from keelfs.metaserver.access.guard import CLOSED_SNAPSHOT
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
@@ -58,6 +60,8 @@ CHUNKS_MAX: Final = 64
 _SNAPSHOT_ENTRIES_MAX: Final = 256
 _FIRST_CHUNKS_MAX: Final = 384
 _SNAPSHOT_FIRST_CHUNKS_MAX: Final = 128
+#: A file with names in more directories than this is not examined further, and does not count as removed.
+_LINK_PARENTS_MAX: Final = 16
 
 
 class Obstacles(Protocol):
@@ -234,7 +238,7 @@ def _require_former_access(query: Queries, stream: Stream, root: Inode, cred: Cr
     assert snapshot is not None
     is_admitted = not cred.uid or former_barriers.admit(query.txn, snapshot, directory, cred)
     if not is_admitted or (stream.guard is not None and stream.guard.subtree.hides(root)):
-        raise FsError(errno.EACCES, "a directory above the snapshot kept you out when it was taken; ask an administrator")
+        raise FsError(errno.EACCES, CLOSED_SNAPSHOT)
 
 
 def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int | None:
@@ -265,11 +269,26 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_
     return len(chunk) or None
 
 
+def _is_removed(query: Queries, inode: Inode) -> bool:
+    """Whether a file has no name outside the trash and the trees that are being deleted."""
+    if query.txn.is_read_only(inode.ino):
+        return False
+    if not ancestors.has_links(inode):
+        return reads.is_removed(query.txn, inode)
+    parents = islice(ancestors.parents_of(query.txn, inode), _LINK_PARENTS_MAX + 1)
+    return all(
+        count < _LINK_PARENTS_MAX and reads.is_removed(query.txn, inode._replace(parent=parent))
+        for count, parent in enumerate(parents)
+    )
+
+
 def _getattr(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     inode = _get_watched(query, session, stream, request.getattr.ino)
     if request.getattr.own_watch:
         query.interest.watch_inode(stream, inode.ino)
     response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
+    if ancestors.has_links(inode):  # it has no `parent` from which the client could tell
+        response.removed = _is_removed(query, inode)
     if seq := request.getattr.unanswered_seq:
         result = machine.find_result(query.txn, session.id, seq)
         response.applied = result is not None and not result.errno
@@ -330,8 +349,7 @@ def _open(query: Queries, session: LiveSession, stream: Stream, request: meta_pb
     _hold(query, session, inode.ino)
     query.open_files.opened_s.put(inode.ino, asyncio.get_running_loop().time())
     query.interest.saw_open(stream, inode)
-    removed = not is_read_only and reads.is_removed(query.txn, inode)
-    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode), removed=removed)
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode), removed=_is_removed(query, inode))
     return 0 if slices is None else wire.encode_slices(response, slices)
 
 

@@ -184,7 +184,7 @@ class Attributes:
         carries its own flag for clearing these bits.
         """
         valid = changes.valid & _SENT
-        if valid and self._io.trash.found and not (fh or 0) & os.O_ACCMODE:
+        if valid and not (fh or 0) & os.O_ACCMODE:
             await self._io.trash.require_changeable(ino, caller)
         if not valid:
             attr = await self.ask_server(ino)

@@ -185,12 +185,10 @@ class FileIo:
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
+        if writes := flags & (os.O_ACCMODE | os.O_TRUNC):
+            await self.trash.require_changeable(ino, caller, opens=True)
+        self.trash.note_open(ino, caller)
         attr = self._attrs.get(ino)
-        writes = flags & (os.O_ACCMODE | os.O_TRUNC)
-        if self.trash.found:
-            if writes:
-                await self.trash.require_changeable(ino, caller)
-            self.trash.note_open(ino, caller)
         if attr is not None and not writes and not caller.enforce:
             opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
             if opened is not None:
@@ -202,6 +200,8 @@ class FileIo:
             self._require_mode(attr or await self._ask_attr(ino), flags)
         tick, checked = self._attrs.tick, attr
         file, attr = await self._table.ask_open(ino, flags, caller)
+        if file.was_named:
+            self.trash.note_outside(ino)
         try:
             if flags & os.O_TRUNC:
                 attr = await self._cut(file, flags, caller)

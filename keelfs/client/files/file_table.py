@@ -81,6 +81,7 @@ class FileTable:
             self._cache.kernel.invalidate_inode(ino, data=False)
         file = self.opening(attr)
         file.holds += 1
+        file.was_named |= not response.removed
         # If an invalidation overtook the answer, the file was not open yet and could not be marked as stale. So mark it now.
         file.stale |= not self._attrs.fresh(ino, tick)
         file.refresh(attr)

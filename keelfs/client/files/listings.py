@@ -123,8 +123,7 @@ class Listings:
     # directory handles
 
     def opendir(self, ino: int, caller: Caller) -> Opened:
-        if self.trash.found:
-            self.trash.note_open(ino, caller)
+        self.trash.note_open(ino, caller)
         fh = self._handles.open_dir(ino)
         if (owner := self._attrs.trash_owners.get(ino)) is not None:
             self._handles.dirs[fh].cred = cred_for_names(owner, caller)

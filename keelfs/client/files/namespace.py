@@ -14,7 +14,7 @@ from collections.abc import Awaitable
 from functools import lru_cache
 from typing import Final
 
-from keelfs.base.bounded import Recent
+from keelfs.base.bounded import BoundedMap, Recent
 from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, type_of
@@ -22,7 +22,7 @@ from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
-from keelfs.client.files.permission import enforced_cred, is_identified
+from keelfs.client.files.permission import CAP_DAC_OVERRIDE, enforced_cred, is_capable, is_identified
 from keelfs.client.files.renames import RenameTracker
 from keelfs.client.files.trash_paths import cred_for_names
 from keelfs.client.operations import Caller, DirItem
@@ -40,6 +40,7 @@ STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
 _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
 _ADMITTED_MAX: Final = 1024
+_REMOVED_TREES_MAX: Final = 10_000
 
 
 @lru_cache(1024)
@@ -62,6 +63,8 @@ class Namespace:
         self._repeated_lookups = cache.repeated_lookups
         self._admitted: Recent[tuple[bytes, object], bool] = Recent(_ADMITTED_MAX)  # by a snapshot's root and a user
         self._asking: dict[tuple[int, bytes], asyncio.Event] = {}  # the lookups in flight, by directory and name
+        #: The directories that were looked up in users' directories of the trash: where, and by which thread and user last.
+        self._removed_trees: BoundedMap[int, tuple[int, bytes, tuple[int, int]]] = BoundedMap(_REMOVED_TREES_MAX)
 
     # lookup
 
@@ -98,8 +101,26 @@ class Namespace:
         tick = self._attrs.tick
         with ignoring(errno.ENOENT):
             response = await self._meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred)))
-            return await self._cache.shown(self._cache.learn(response.attr, tick))
+            attr = self._cache.learn(response.attr, tick)
+            self.note_in_trash(parent, name, attr, caller)
+            return await self._cache.shown(attr)
         return None
+
+    def note_in_trash(self, parent: int, name: bytes, attr: Attr, caller: Caller) -> None:
+        """Note that the server has shown this entry to the caller, if it is a directory in the trash."""
+        if parent in self._attrs.trash_owners and type_of(attr) == DIRECTORY_TYPE:
+            self._removed_trees.put(attr.ino, (parent, name, (caller.pid, caller.uid)))
+
+    async def _require_way_to(self, directory: int, caller: Caller) -> None:
+        """Raise EPERM if a directory is in a removed tree that the caller cannot reach by its path in the trash."""
+        if not caller.uid or not (top := await self.trash.trees.top_of(directory)):
+            return
+        parent, name, visitor = self._removed_trees.get(top, (0, b"", None))
+        if visitor == (caller.pid, caller.uid) or is_capable(caller, CAP_DAC_OVERRIDE):
+            return
+        entry = await self._ask_in_trash(parent, name, caller) if self._attrs.trash_owners.get(parent) == caller.uid else None
+        if entry is None or entry.ino != top:
+            raise FsError(errno.EPERM, f"directory {directory} was removed; use its path in the trash, or restore it first")
 
     def _lookup(
         self, parent: int, name: bytes, caller: Caller, *, may_wait: bool = True
@@ -251,6 +272,9 @@ class Namespace:
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
         await self.trash.require_changeable(ino, caller)
+        return await self._link(ino, parent, name, caller)
+
+    async def _link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
         file = self._files.get(ino)
         if file is not None and file.dirty and self._cache.reservation.limited:
             async with file.exclusive:  # the quotas of the new name must be checked against the whole file
@@ -269,9 +293,11 @@ class Namespace:
         return response.losses
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
+        await self._require_way_to(parent, caller)
         await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)
 
     async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None:
+        await self._require_way_to(parent, caller)
         request = pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=cred_of(caller)))
         self._dirs.drop(await self._remove(request, parent, name))
 
@@ -292,6 +318,7 @@ class Namespace:
         return self._cache.unlinked(response.attr, tick)
 
     async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
+        await self._require_way_to(parent, caller)
         if self._files:
             await self._store_named(parent, name, caller)
         await self._rename(parent, name, parent2, name2, flags, caller)
@@ -303,9 +330,10 @@ class Namespace:
         and share a frame unless the limit of requests in flight separates them. Only then can a crash of this process leave the
         hidden name behind.
         """
+        await self.trash.require_changeable(ino, caller)
         hidden = STAGED + secrets.token_hex(8).encode()
         async with self._cache.late_holds:  # report cached opens now, so that the rename need not wait for that
-            steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
+            steps = self._link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
             outcomes = await asyncio.gather(*steps, return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):

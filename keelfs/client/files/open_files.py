@@ -68,6 +68,7 @@ class OpenFile:
     doubted_attr: Attr | None = None  # `attr` when its session ended; a rollback may have undone it, so any answer is newer
     has_own_watch: bool = False  # its changes are announced even without a watch on its directory
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
+    was_named: bool = False  # the server has answered an open while it was neither removed nor in a removed tree
     fixed: int = 0  # its immutable and append-only flags
     # the kernel's copy (ended_watches.py)
     # The number of running version checks after the end of a watch. While there are any, new attributes may reveal a change for

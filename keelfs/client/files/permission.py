@@ -17,11 +17,12 @@ caller is reliable while it waits for our answer: its PID cannot be reused, and 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import stat
 from functools import cached_property
-from itertools import product
+from itertools import islice, product
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -43,6 +44,7 @@ CAP_SYS_ADMIN: Final = 21
 CAP_MKNOD: Final = 27
 CAP_SETFCAP: Final = 31
 _GROUP_PAIRS_MAX: Final = 1024  # that `is_certain_to_open` tries
+_DESCRIPTORS_MAX: Final = 1024
 _SLEEP_POLLS_MAX: Final = 1000
 _SLEEP_POLL_S: Final = 0.001
 _PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
@@ -254,12 +256,29 @@ async def inode_of_descriptor(pid: int) -> int | None:
     try:
         for _ in range(_SLEEP_POLLS_MAX):
             if (call := proc_path(pid, "syscall").read_text().split()) != ["running"]:
-                info = proc_path(pid, f"fdinfo/{int(call[1], 16)}").read_text().split()
-                return int(info[info.index("ino:") + 1])
+                return _inode_in(proc_path(pid, f"fdinfo/{int(call[1], 16)}"))
             await asyncio.sleep(_SLEEP_POLL_S)  # it has sent its request, and is about to sleep
     except (OSError, ValueError, IndexError):
         pass
     return None
+
+
+def inodes_of_descriptors(pid: int) -> set[int] | None:
+    """Return the inode numbers of a process's first descriptors, or None if /proc does not tell. Needs Linux 5.14."""
+    inodes = set[int]()
+    try:
+        with os.scandir(proc_path(pid, "fdinfo")) as descriptors:
+            for descriptor in islice(descriptors, _DESCRIPTORS_MAX):
+                with contextlib.suppress(FileNotFoundError):  # another thread has closed it
+                    inodes.add(_inode_in(Path(descriptor)))
+    except (OSError, ValueError):
+        return None
+    return inodes
+
+
+def _inode_in(fdinfo: Path) -> int:
+    words = fdinfo.read_text().split()
+    return int(words[words.index("ino:") + 1])
 
 
 def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool | None:

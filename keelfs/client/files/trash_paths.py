@@ -7,6 +7,9 @@ A removed file cannot be changed by its path in the trash, but a descriptor from
 server cannot tell the two apart, and FUSE sends the same request for chmod and fchmod. But the kernel caches no name of an
 entry, so a path that leads through one causes a lookup here. A change is therefore refused if the inode's entry has been looked
 up, unless the inode was open before that. If the thread that looked it up changes such an inode, its system call decides.
+
+A path that starts inside a removed tree causes no such lookup (removed_trees.py). There, every change needs a descriptor from
+before the removal, and only a user who can reach the tree by its path in the trash may take names out of it.
 """
 
 from __future__ import annotations
@@ -16,13 +19,13 @@ from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr, nlink_of, parent_of, type_of, with_flag
+from keelfs.client.attr import Attr, parent_of, with_flag
 from keelfs.client.files.metadata_cache import MetadataCache
-from keelfs.client.files.permission import enforced_cred, inode_of_descriptor, is_identified
+from keelfs.client.files.permission import enforced_cred, inode_of_descriptor, inodes_of_descriptors, is_identified
+from keelfs.client.files.removed_trees import RemovedTrees, has_links
 from keelfs.client.operations import Caller, DirItem
 from keelfs.core.inode.ancestors import LEVELS
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.numbering import split
 from keelfs.protos import meta_pb2 as pb
 
@@ -39,10 +42,6 @@ def cred_for_names(owner: int, caller: Caller) -> pb.Cred:
     return enforced_cred(caller) if is_identified(caller) else pb.Cred(uid=caller.uid, gid=caller.gid, skip_checks=True)
 
 
-def _has_links(attr: Attr) -> bool:
-    return nlink_of(attr) > 1 and type_of(attr) != DIRECTORY_TYPE
-
-
 class TrashPaths:
     """Remembers what was reached by a path in the trash."""
 
@@ -53,6 +52,9 @@ class TrashPaths:
         self.found: BoundedMap[int, tuple[int, ...]] = BoundedMap(_FOUND_MAX)
         self._linked: BoundedMap[tuple[int, int], int] = BoundedMap(_FOUND_MAX)  # by inode and thread: its last directory
         self._opened: BoundedMap[int, None] = BoundedMap(_FOUND_MAX)  # the inodes that are open only by such paths
+        self.trees = RemovedTrees(cache)
+        #: The open inodes that no open has found outside of removed trees.
+        self._opened_late: BoundedMap[int, None] = BoundedMap(_FOUND_MAX)
 
     def note_lookup(self, parent: int, attr: Attr, caller: Caller) -> Attr:
         """Note the result of a lookup, and return it for the kernel, which caches no name with the flag TRASHED."""
@@ -61,7 +63,7 @@ class TrashPaths:
             # The kernel repeats a lookup of the old name until it has dropped that, and may still get the removed inode.
             if parent == parent_of(attr) and caller.pid not in (pids := self.found.get(ino, ())):
                 self.found.put(ino, (*pids[1 - _PIDS_MAX :], caller.pid))
-        elif _has_links(attr):
+        elif has_links(attr):
             # A file with several names has no parent, and may have a name outside the trash too.
             if self._found_above(parent) is not None:
                 self._linked.put((ino, caller.pid), parent)
@@ -71,32 +73,58 @@ class TrashPaths:
 
     def note_open(self, ino: int, caller: Caller) -> None:
         """Call this before a file or a directory is opened."""
+        if self.trees.is_outside(ino):
+            self.note_outside(ino)
+        elif not self._is_open(ino):
+            self._opened_late.put(ino, None)
+        if not self.found:
+            return
         if self._found_for(ino, caller) is None:
             self._opened.pop(ino, None)
         elif not self._is_open(ino):
             self._opened.put(ino, None)
 
-    async def require_changeable(self, ino: int, caller: Caller) -> None:
-        """Raise EPERM if the caller has reached the inode by a path in the trash."""
-        if self.found and await self.is_sealed(ino, caller):
+    def note_outside(self, ino: int) -> None:
+        """Note that an open has found the inode in no removed tree."""
+        if self._opened_late:
+            self._opened_late.pop(ino, None)
+
+    async def require_changeable(self, ino: int, caller: Caller, *, opens: bool = False) -> None:
+        """Raise EPERM if the caller has reached the inode by a path in the trash, or by one inside a removed tree."""
+        if (self.found or not self.trees.is_outside(ino)) and await self.is_sealed(ino, caller, opens=opens):
             raise FsError(errno.EPERM, f"inode {ino} is in the trash, where nothing can be changed; restore it first")
 
-    async def is_sealed(self, ino: int, caller: Caller) -> bool:
+    async def is_sealed(self, ino: int, caller: Caller, *, opens: bool = False) -> bool:
+        if await self._is_by_entry(ino, caller):
+            return True
+        return bool(await self.trees.top_of(ino)) and not await self._is_by_descriptor(ino, caller, opens=opens)
+
+    async def _is_by_descriptor(self, ino: int, caller: Caller, *, opens: bool) -> bool:
+        """Whether the caller uses a descriptor from before the removal of the inode's tree, as far as /proc tells."""
+        if ino in self._opened_late or not self._is_open(ino):
+            return False
+        if self._cache.kernel is None or await self._acts_on_descriptor(ino, caller):
+            return True
+        held = inodes_of_descriptors(caller.pid)
+        return held is None or (opens and any(split(number)[1] == ino for number in held))  # as with /dev/fd/3
+
+    async def _acts_on_descriptor(self, ino: int, caller: Caller) -> bool:
+        used = None if self._cache.kernel is None else await inode_of_descriptor(caller.pid)
+        return used is not None and split(used)[1] == ino  # below a junction, programs see more bits
+
+    async def _is_by_entry(self, ino: int, caller: Caller) -> bool:
         pids = self._found_for(ino, caller)
         if pids is None:
             return False
         if ino in self._opened or not self._is_open(ino):
             return True
-        if caller.pid not in pids:
-            return False
-        used = None if self._cache.kernel is None else await inode_of_descriptor(caller.pid)
-        return used is None or split(used)[1] != ino  # below a junction, programs see more bits
+        return caller.pid in pids and not await self._acts_on_descriptor(ino, caller)
 
     def for_listing(self, directory: int, items: list[DirItem]) -> list[DirItem]:
         """Leave out the attributes of files with several names in the trash, so that the kernel must look them up."""
         if self._found_above(directory) is None:
             return items
-        return [item._replace(attr=None) if item.attr and _has_links(item.attr) else item for item in items]
+        return [item._replace(attr=None) if item.attr and has_links(item.attr) else item for item in items]
 
     def _is_open(self, ino: int) -> bool:
         file = self._cache.files.get(ino)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
@@ -263,6 +264,89 @@ def test_a_descriptor_from_before_the_removal_works_while_the_path_does_not(team
     back.write_text("a file like any other")
 
 
+@contextlib.contextmanager
+def descriptor_of(path: Path, flags: int = os.O_PATH) -> Iterator[int]:
+    fd = os.open(path, flags)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def inside(directory: int, user: User, acts: dict[str, Callable[[], object]]) -> dict[str, object]:
+    """The outcomes for a new process with this working directory."""
+
+    def attempts() -> dict[str, object]:
+        os.fchdir(directory)
+        return {name: outcome(act) for name, act in acts.items()}
+
+    return dict(as_user(user, attempts))
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+@pytest.mark.parametrize("mount", ["one", "two"])
+def test_nobody_changes_a_removed_tree_from_inside(team: Team, mount: str, is_linked: bool) -> None:
+    if is_linked:
+        os.link(team.file, team.top / "other")
+    os.setxattr(team.file, "user.a", b"a")
+    (team.file.parent / "empty").mkdir()
+    (team.top / "above").write_text(SECRET)
+    (team.top / "above").chmod(0o666)
+    file, public = Path(team.file.name), getattr(team, mount) / "public"
+
+    def reopened() -> None:
+        with file.open() as reader:
+            os.fchmod(reader.fileno(), 0o600)
+
+    with descriptor_of(getattr(team, mount) / team.top.name / "own") as directory:
+        assert inside(directory, MEMBER, {"read": file.read_text}) == {"read": SECRET}
+        before = team.file.stat()
+        keelfs("file", "remove", team.top)
+        changes = {"fchmod": reopened} | changes_of(file)
+        changes |= {
+            "write": lambda: file.write_text("forged"),
+            "update": lambda: os.open(file, os.O_RDWR, dir_fd=directory),
+            "above": lambda: os.open("../above", os.O_WRONLY | os.O_APPEND),
+            "chattr": lambda: set_flags(file, NODUMP),
+            "link": lambda: os.link(file, public / "link"),
+            "directory": lambda: Path().chmod(0o700),
+            "top": lambda: os.utime(".."),
+        }
+        removals = {"unlink": file.unlink, "rmdir": Path("empty").rmdir, "rename": lambda: file.rename(public / "taken")}
+        for user, acts in ((MEMBER, changes | removals), (User(0, 0), changes)):
+            assert inside(directory, user, acts) == dict.fromkeys(acts, "EPERM")
+    keelfs("trash", "restore", team.one, team.top.name)
+    assert (team.file.read_text(), team.file.stat().st_ctime_ns) == (SECRET, before.st_ctime_ns)
+    assert refusal_to(MEMBER, (getattr(team, mount) / team.file.relative_to(team.one)).touch) == 0
+
+
+def test_only_who_reaches_a_removed_tree_in_the_trash_deletes_in_it(team: Team) -> None:
+    for number in range(40):
+        team.file.with_name(str(number)).touch()
+    unlink = {"unlink": Path(team.file.name).unlink}
+    with descriptor_of(team.two / team.top.name / "own") as directory:
+        keelfs("file", "remove", team.file.parent)
+        entry = team.entry(os.fstat(directory).st_ino)
+        assert as_user(MEMBER, lambda: [(entry / str(number)).unlink() for number in range(30)]) == [None] * 30
+        assert [inside(directory, user, unlink) for user in (ALICE, BOB)] == [{"unlink": "EPERM"}] * 2
+        assert inside(directory, MEMBER, unlink) == {"unlink": None}
+    assert refusal_to(MEMBER, lambda: shutil.rmtree(entry)) == 0
+
+
+def test_a_descriptor_in_a_removed_tree_works_only_for_those_who_have_it(team: Team) -> None:
+    path = team.two / team.file.relative_to(team.one)
+    with descriptor_of(path.parent) as directory, descriptor_of(path, os.O_RDWR) as fd:
+        keelfs("file", "remove", team.top)
+        assert set(inside(directory, MEMBER, changes_of(Path(path.name))).values()) == {"EPERM"}
+        assert {outcome(act) for act in changes_of(fd).values()} == {None}
+        subprocess.run(["sh", "-c", f"echo more >> /dev/fd/{fd}"], pass_fds=[fd], check=True)
+        forge = ["sh", "-c", f"echo forged > {path.name}"]
+        assert subprocess.run(forge, cwd=f"/proc/{os.getpid()}/fd/{directory}", check=False, capture_output=True).returncode
+        os.write(fd, b"THE")
+    keelfs("trash", "restore", team.one, team.top.name)
+    assert team.file.read_text() == "THEmore\n"
+
+
 @pytest.mark.parametrize("change", ["opened", "given away", "admitted", "moved"])
 def test_a_snapshot_stays_behind_the_directories_that_were_above_it(team: Team, change: str) -> None:
     keelfs("snapshot", "create", team.file.parent, "old")
@@ -275,8 +359,10 @@ def test_a_snapshot_stays_behind_the_directories_that_were_above_it(team: Team, 
     for _ in range(2):
         assert (saved.read_text(), as_user(MEMBER, saved.read_text)) == (SECRET, SECRET)
         assert [as_user(ALICE, act) for act in (saved.read_text, lambda: os.listdir(saved.parent))] == ["EACCES"] * 2
-    assert team.file.name not in keelfs_as(ALICE, "snapshot", "diff", directory, "old", check=False).stdout
-    assert keelfs_as(ALICE, "snapshot", "restore", directory, "old", "--to", directory / "copy", check=False).returncode
+    for words in (("diff", directory, "old"), ("restore", directory, "old", "--to", directory / "copy")):
+        refused = keelfs_as(ALICE, "snapshot", *words, check=False)
+        assert (bool(refused.returncode), refused.stdout) == (True, "")
+        assert "permission denied" in refused.stderr
     assert keelfs_as(MEMBER, "snapshot", "diff", directory, "old").stdout.split() == ["M", "./", "-", team.file.name]
     keelfs("snapshot", "create", directory, "new")
     assert as_user(ALICE, lambda: os.listdir(directory / ".snapshots/new")) == []

@@ -125,9 +125,11 @@ async def test_a_delayed_reply_does_not_overwrite_newer_cached_attributes(fs: Fi
     meta.holding = True
     old = await start_request(meta, fs.attributes.getattr(ino, None))
     new = await start_request(meta, fs.attributes.setattr(ino, AttrChanges(1, 0o600, 0, 0, 0, 0, 0, 0), None, USER))
-    meta.deliver(-1)
+    meta.holding = False
+    meta.deliver(-1)  # the change first asks where the file is
+    await new
     meta.deliver()
-    await asyncio.gather(old, new)
+    await old
     assert at_once(fs.attributes.getattr(ino, None)).fields.mode & 0o777 == 0o600
 
 

@@ -118,13 +118,14 @@ async def test_the_last_close_releases_the_locks_taken_through_the_handle(mount:
 @pytest.mark.parametrize("release_by", ["unlock", "flush", "downgrade"])
 async def test_writes_are_committed_before_a_lock_is_released(mount: Mount, release_by: str) -> None:
     fh = await mount.open()
+    opened = len(mount.meta.sent)
     await mount.set(fh, WRITE)
     mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
     if release_by == "flush":
         await mount.flush(fh)
     else:
         await mount.set(fh, UNLOCK if release_by == "unlock" else WRITE._replace(type=0))
-    assert [request.WhichOneof("op") for request in mount.meta.sent[1:]] == ["set_lock", "commit_slices", "set_lock"]
+    assert [request.WhichOneof("op") for request in mount.meta.sent[opened:]] == ["set_lock", "commit_slices", "set_lock"]
     assert mount.meta.requests_for("set_lock")[-1].type == (0 if release_by == "downgrade" else F_UNLCK)
 
 

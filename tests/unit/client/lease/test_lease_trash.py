@@ -52,6 +52,7 @@ async def list_paths(mount: Mount, path: str = USER_TRASH) -> list[str]:
 async def empty_directory(mount: Mount, ino: int) -> None:
     for entry in (await mount.meta.read(pb.Request(readdir={"ino": ino, "limit": 4096}))).entries:
         if entry.type == DIRECTORY_TYPE:
+            await answer(mount.fs.names.lookup(ino, entry.name, USER))
             await empty_directory(mount, entry.ino)
             await mount.fs.names.rmdir(ino, entry.name, USER)
         else:
