@@ -67,7 +67,7 @@ def test_rotating_checkpoints_stay_within_the_budget_and_evict_no_other_trash(cl
 def test_a_removed_open_file_has_no_links_and_stays_readable_after_eviction(cluster: Cluster) -> None:
     top, other = cluster.mountpoint, cluster.mount("other")
     (top / "held").mkdir()
-    keelfs("quota", "set", top / "held", "--bytes", "1MiB")
+    keelfs("quota", "set", top / "held", "--bytes", "2MiB", "--trash-bytes", "1MiB")  # the open file goes on counting
     data = os.urandom(MIB)
     (top / "held/open").write_bytes(data)
     with (top / "held/open").open("rb") as here, (other / "held/open").open("rb") as there:
