@@ -7,25 +7,21 @@ from __future__ import annotations
 
 import json
 import os
-from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.admin.node import objections
-from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_large_size
-from keelfs.base.wording import counted, size_text
+from keelfs.base.wording import size_text
 from keelfs.core.access.grant import Role
+from keelfs.dashboard import trash
 from keelfs.dashboard.snapshots import AdminDirectory
 from keelfs.dashboard.visit import FormFields, Visit, place_text, url
 from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient
-
-#: The largest trash from which the dashboard restores. Restoring a tree requires reading the whole trash.
-RESTORE_INODES_MAX: Final = 100_000
 
 
 def _back_up(client: AdminClient, query: FormFields, _: FormFields) -> str:
@@ -62,31 +58,6 @@ def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
     return f"The quota of {_directory(query)} allows {size} and {inodes} inodes now."
 
 
-def _restore(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    volume = query.text("volume")
-    if client.recent_trash(volume, b"", ()).inodes > RESTORE_INODES_MAX:
-        raise ClientError(
-            f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs trash restore`"
-        )
-    view = TrashView(WholeTrash(client, volume))
-    to_restore = [item for item in view.items if item.entry == query.raw("entry")]
-    if not to_restore:
-        raise ClientError("it is no longer in the trash", exit_code=ExitCode.NO_VOLUME)
-    children: defaultdict[int, list[Removed]] = defaultdict(list)
-    for item in view.items if to_restore[0].is_dir else ():
-        if (above := view.above(item)) is not None:
-            children[above.ino].append(item)
-    for item in to_restore:  # the list grows during the iteration
-        to_restore += view.newest(children.pop(item.ino, ()))
-    outcomes = view.restore(to_restore)
-    if failed := [outcome for outcome in outcomes if outcome.errno]:
-        raise ClientError(
-            f"{len(failed)} of {len(outcomes)} were not restored, such as {os.fsdecode(failed[0].path)}: "
-            f"{os.strerror(failed[0].errno)}. `keelfs trash restore --to` restores into another directory"
-        )
-    return f"{counted(len(outcomes), 'file or directory is', 'files and directories are')} restored."
-
-
 def _create_snapshot(client: AdminClient, query: FormFields, form: FormFields) -> str:
     AdminDirectory(client, query.text("volume"), query.raw("path")).run(
         lambda directory: directory.create(form.text("name").encode())
@@ -118,14 +89,6 @@ def _snapshots_page(query: FormFields) -> str:
 
 def _directory(query: FormFields) -> str:
     return place_text(query.text("volume"), query.raw("path"))
-
-
-def _removed_name(query: FormFields) -> str:
-    """Return the name of the removed file.
-
-    The name comes from the trash entry itself, so that a forged link cannot show one name and restore another.
-    """
-    return os.fsdecode(query.raw("entry").split(b"-", 2)[-1])
 
 
 class Action(NamedTuple):
@@ -165,9 +128,9 @@ ACTIONS: Final = {
     ),
     "restore": Action(
         "Restore",
-        lambda query: f"Restore {_removed_name(query)} in volume {query.text('volume')}?",
-        "It returns to its original path. A directory is restored with its removed contents. Nothing is replaced.",
-        _restore,
+        trash.question,
+        trash.EFFECT,
+        trash.restore,
         lambda query: url("/trash", volume=query.text("volume")),
     ),
     "create-snapshot": Action(

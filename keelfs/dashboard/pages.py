@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -15,10 +14,10 @@ from keelfs.admin.node.problems import ProblemKind
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access.grant import Role, components
-from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
 from keelfs.dashboard.answers import is_refusal, is_unreachable
 from keelfs.dashboard.kubernetes import kubernetes, kubernetes_info
+from keelfs.dashboard.trash import removed_files
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2, admin_pb2
 
@@ -36,7 +35,6 @@ _GAP_S: Final = 35.0  # a chart's line breaks at longer gaps; the leader's sampl
 _SHORT_SPAN_S: Final = 600  # the time span of the charts while the leader is new
 _YEAR_S: Final = 365 * 86400
 _PAGE_MAX: Final = 1_000_000
-_IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
 
 
 def _health(view: ClusterView | ClientError) -> advice.HealthSummary:
@@ -229,9 +227,8 @@ async def trash(visit: Visit) -> TemplateContext:
     context = await _volume_choice(visit)
     if not (name := context["volume"]):
         return context
-    reply = await visit.ask(questions.TRASH, name, visit.query.text("search").encode(), visit.query.numbers("start"))
     days = _settings(_volume(await visit.ask(questions.VOLUMES), name)).get("trash_days", 0)
-    return context | {"trash": reply, "days": days, "entries": [(entry, _former_path(entry)) for entry in reply.entries]}
+    return context | {"days": days} | await removed_files(visit, name)
 
 
 async def snapshots(visit: Visit) -> TemplateContext:
@@ -341,12 +338,6 @@ def _fullest(volume_quotas: list[admin_pb2.Quota]) -> Quotas:
         return max(used / limit if limit else 0 for used, limit in pairs)
 
     return Quotas(sorted(volume_quotas, key=share, reverse=True)[:QUOTAS_SHOWN], len(volume_quotas))
-
-
-def _former_path(entry: admin_pb2.RecentlyRemoved) -> bytes:
-    """A removed entry's former path. An ellipsis stands for directories that are removed too, or were not found."""
-    unknown = "…".encode()
-    return (_IN_TRASH.sub(unknown + b"/", entry.directory) or unknown).rstrip(b"/") + b"/" + entry.name
 
 
 class WebPage(NamedTuple):
