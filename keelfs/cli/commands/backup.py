@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterator
 from dataclasses import asdict
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,6 +16,7 @@ from keelfs.base.console import command, confirm, emit_json, emit_table, fail, s
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import silent
+from keelfs.base.moments import parse_past_time
 from keelfs.base.terminal import byte_progress
 from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.command import Group
@@ -314,7 +315,7 @@ def restore(
     }
     if message := next((text for text, applies in usage_errors.items() if applies), ""):
         raise ClientError(message, exit_code=ExitCode.USAGE)
-    until_ns = time_ns(until) if until else 0
+    until_ns = parse_past_time(until, time.time_ns()) if until else 0
     if url:  # no node is created, so the TLS options apply to the command's own connection
         tls_settings = {name: getattr(access, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
         override({name: value for name, value in tls_settings.items() if value})
@@ -328,17 +329,6 @@ def restore(
     require_data(url, at.admin)
     if not is_complete:
         raise typer.Exit(ExitCode.PARTIAL)
-
-
-def time_ns(text: str) -> int:
-    """Parse the value of --until into nanoseconds since the epoch. Raises ClientError."""
-    try:
-        when = datetime.fromisoformat(text.removesuffix("UTC").strip())
-    except ValueError:
-        raise ClientError(
-            f"--until {text!r} is not a valid time; write it like '2026-12-30 17:45:00'", exit_code=ExitCode.USAGE
-        ) from None
-    return max(round(when.replace(tzinfo=when.tzinfo or UTC).timestamp() * 1e6) * 1000, 1)
 
 
 def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> bool:

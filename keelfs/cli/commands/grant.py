@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import errno
 import itertools
 import math
@@ -21,7 +20,7 @@ from keelfs.admin.node import all_groups, revoking
 from keelfs.base.console import emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_duration
+from keelfs.base.moments import parse_future_time
 from keelfs.base.wording import counted
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
@@ -245,14 +244,8 @@ def _volume_and_path(target: str, role: Role, all_volumes: bool) -> tuple[str, b
 
 
 def parse_expiry(text: str, now_s: float) -> int:
-    """Parse a duration from now, or an ISO 8601 date, into seconds since the epoch. Raises a usage error."""
-    try:
-        moment = datetime.datetime.fromisoformat(text)
-        at_s = moment.replace(tzinfo=moment.tzinfo or datetime.UTC).timestamp()
-    except ValueError:
-        if "-" in text:
-            raise typer.BadParameter(f"{text!r} is not a date; write for example 2030-01-31 or 30d") from None
-        at_s = now_s + parse_duration(text)
+    """Parse a duration from now, or a date, into seconds since the epoch. Raises a usage error."""
+    at_s = parse_future_time(text, round(now_s * 10**9)) / 10**9
     if at_s <= now_s:
         raise typer.BadParameter(f"{text!r} is not in the future; leave out --expires for a grant that never expires")
     return math.ceil(at_s)

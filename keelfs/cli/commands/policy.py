@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -14,13 +15,13 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
-from keelfs.base.quantity import parse_age
+from keelfs.base.quantity import parse_age, parse_large_size, parse_size
 from keelfs.base.wording import age_text, counted, second_text, size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import volume_path
 from keelfs.core.errors import FsError
-from keelfs.core.lifecycle import rules
+from keelfs.core.lifecycle import amounts, rules
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import policy_pb2
 from keelfs.rpc.mount_client import calls_for
@@ -151,11 +152,28 @@ def policy_text(words: list[str]) -> str:
         return f"{match[1]}={(USERS if match[1] == 'user' else GROUPS).number(match[2])}"
 
     text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", " ".join(words))
+    text = re.sub(r"(?<=\s)(unused|unmodified|larger|smaller)=([^\s;]+)", _stored_amount, text)
     try:
         policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", with_numeric_id, text))
     except FsError as error:
         raise ClientError(error.detail, exit_code=ExitCode.USAGE) from error
     return policy.text
+
+
+def _stored_amount(condition: re.Match[str]) -> str:
+    """Spell a size or an age as the state can store it: `unused=2w` becomes `unused=14d`."""
+    name, typed = condition.groups()
+    error = partial(ClientError, exit_code=ExitCode.USAGE)
+    if name in ("unused", "unmodified"):
+        read, value = amounts.age_s, parse_age(typed, error)
+        spelled = next(f"{value // seconds}{unit}" for unit, seconds in amounts.AGE_UNITS_S.items() if value % seconds == 0)
+    else:
+        read, value = amounts.size, (parse_large_size if name == "larger" else parse_size)(typed, error)
+        spelled = f"{value}B"
+    with suppress(FsError):
+        if read(typed) == value:
+            return condition[0]
+    return f"{name}={spelled}"
 
 
 def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, as_json: bool) -> None:

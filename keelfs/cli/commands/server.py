@@ -90,7 +90,7 @@ class LimitOptions:
             config,
             session_ttl_s=parse_duration(self.session_ttl or site.session_ttl),
             sessions_max=parse_count(self.max_sessions or site.max_sessions),
-            delete_delay_s=parse_duration(self.delete_delay or site.delete_delay),
+            delete_delay_s=parse_long_duration(self.delete_delay or site.delete_delay),
             changelog_bytes=parse_large_size(self.changelog_size),
             changelog_keep_s=parse_long_duration(self.changelog_keep),
             mirror_retention_s=parse_long_duration(self.mirror_retention),
@@ -115,8 +115,8 @@ class JobOptions:
         """Return a copy of `config` with these options. Raises ClientError."""
         return replace(
             config,
-            verify_interval_s=parse_duration(self.verify_interval),
-            rehearsal_interval_s=parse_duration(self.rehearsal_interval),
+            verify_interval_s=parse_long_duration(self.verify_interval),
+            rehearsal_interval_s=parse_long_duration(self.rehearsal_interval),
             rehearsal_command=(*_KEELFS, "backup", "verify", "--scheduled"),
             copy_command=copy_command(self.copy_rate),
         )

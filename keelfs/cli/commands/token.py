@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import math
 import os
 import time
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from keelfs.base.console import emit_fields, emit_json, say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import drafting
-from keelfs.base.quantity import parse_duration
+from keelfs.base.quantity import parse_whole_seconds
 from keelfs.base.wording import second_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
@@ -63,7 +62,7 @@ def create(
 ) -> None:
     """Create a token, signed with this client's key. It never allows more than the grant does."""
     url, path = volume_path(target)
-    files, ttl_s = _own_files(target, url), math.ceil(parse_duration(ttl))
+    files, ttl_s = _own_files(target, url), parse_whole_seconds(ttl)
     attached: list[str] = []
     if cross:
         if offline:

@@ -16,7 +16,7 @@ from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_t
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_size
+from keelfs.base.quantity import parse_count, parse_large_size, parse_size, parse_whole_seconds
 from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
@@ -267,7 +267,7 @@ def set_volume(
         "acl": acl,
         "capacity_bytes": parse_large_size(capacity) if capacity else None,
         "capacity_inodes": parse_count(inodes) if inodes else None,
-        "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
+        "backup_interval_s": parse_whole_seconds(backup_interval) if backup_interval else None,
         "backup_count": backups,
         "user_snapshots": user_snapshots,
         "trash_days": trash_days,

@@ -2,6 +2,7 @@
 
 Read selection.py and rules.py first. due.py applies them to the files that walk.py finds. The others:
 
+    amounts.py            the sizes and ages in a policy's text
     clock.py, uses.py     which times are certainly old; when files were last read
     units.py, series.py   what a rule with keep=N treats as one checkpoint; which of these it keeps
     policy_index.py       the directories that have policies

@@ -12,10 +12,10 @@ from functools import lru_cache
 from itertools import combinations
 from typing import Final
 
-from keelfs.base.quantity import parse_age, parse_large_size, parse_size
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
+from keelfs.core.lifecycle import amounts
 from keelfs.core.lifecycle.selection import FileSelection
 from keelfs.core.model import Inode
 from keelfs.core.settings import CLASS_NAME, UNPRINTABLE
@@ -120,8 +120,8 @@ def _rule(words: list[str]) -> PolicyRule:
         raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
     selection = FileSelection(
         tuple(names),
-        larger=parse_large_size(conditions["larger"], _invalid) if "larger" in conditions else None,
-        smaller=parse_size(conditions["smaller"], _invalid) if "smaller" in conditions else None,
+        larger=amounts.large_size(conditions["larger"]) if "larger" in conditions else None,
+        smaller=amounts.size(conditions["smaller"]) if "smaller" in conditions else None,
         uid=_number(conditions, "user", 0, _ID_MAX),
         gid=_number(conditions, "group", 0, _ID_MAX),
         unmodified_ns=_age_ns(conditions, "unmodified"),
@@ -132,7 +132,7 @@ def _rule(words: list[str]) -> PolicyRule:
 
 
 def _age_ns(conditions: dict[str, str], condition: str) -> int | None:
-    return parse_age(conditions[condition], _invalid) * 10**9 if condition in conditions else None
+    return amounts.age_s(conditions[condition]) * 10**9 if condition in conditions else None
 
 
 def _number(conditions: dict[str, str], condition: str, lowest: int, highest: int) -> int | None:

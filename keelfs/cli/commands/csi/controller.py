@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_duration
+from keelfs.base.quantity import parse_long_duration
 from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps
@@ -24,7 +24,7 @@ def controller(
     """Create, expand, snapshot and delete the volumes of Kubernetes claims."""
     from keelfs.csi.controller import running
 
-    check_s = parse_duration(check_interval)
+    check_s = parse_long_duration(check_interval)
     configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
     asyncio.run(running.run(path, topology=topology, metrics=metrics, check_s=check_s))

@@ -13,7 +13,8 @@ import typer
 
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
-from keelfs.base.quantity import parse_duration
+from keelfs.base.moments import parse_past_time
+from keelfs.base.quantity import parse_whole_seconds
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
 
@@ -49,7 +50,7 @@ def setup(
         "data_access": data_access,
         "acl": True,
         "trash_days": TRASH_DAYS,
-        "backup_interval_s": int(parse_duration(backup_interval)),
+        "backup_interval_s": parse_whole_seconds(backup_interval),
         "backup_count": backups,
     }
     clients = [*(client or ()), *filter(None, [operator])]
@@ -146,8 +147,7 @@ def _read_backup_values(file: Path) -> BackupValues:
 
 def _parse_backup_values(stores: list[str], restore: str) -> BackupValues:
     """Parse the backup options. `restore` is TICKET[@TIME]: one value, so an old time cannot apply to a later restore."""
-    from keelfs.cli.commands.backup import time_ns
     from keelfs.csi.meta.backups import BackupValues
 
     ticket, _, until = restore.partition("@")
-    return BackupValues(stores, ticket, time_ns(until) if until else 0)
+    return BackupValues(stores, ticket, parse_past_time(until, time.time_ns()) if until else 0)

@@ -14,7 +14,7 @@ from keelfs.base import extras
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_duration
+from keelfs.base.quantity import parse_whole_seconds
 from keelfs.cli.commands.shared_options import MetricsOption
 from keelfs.config.settings import settings
 from keelfs.objects.key_source import forbid_core_dumps
@@ -47,7 +47,7 @@ def webhook(
     configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
     mount_defaults = MountSettings.parse({name: value for name, _, value in (pair.partition("=") for pair in defaults or ())})
-    address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
+    address, ttl_s = parse_address(where), parse_whole_seconds(token_ttl)
     if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:
         raise ClientError("--token-ttl must be between 30s and 24h", exit_code=ExitCode.USAGE)
     try:

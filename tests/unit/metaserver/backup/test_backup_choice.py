@@ -16,7 +16,7 @@ from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.stores.backup_setup import save_key
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
-from keelfs.cli.commands.backup import time_ns
+from keelfs.base.moments import parse_past_time
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
 from keelfs.metaserver.backup.inventory import read_listing
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget, choose_base
@@ -165,7 +165,7 @@ def test_a_restore_to_a_time_without_a_state_suggests_the_nearest_valid_times(
     with pytest.raises(ArchiveDamaged) as refusal:
         base_at(archive, at(second))
     advised = re.findall("--until '(.+?)'", str(refusal.value))
-    assert [base_at(archive, time_ns(time_text)).at for time_text in advised] == expected
+    assert [base_at(archive, parse_past_time(time_text, 0)).at for time_text in advised] == expected
 
 
 @pytest.mark.full
@@ -191,7 +191,7 @@ async def test_the_time_suggested_by_a_failed_restore_recovers_all_intact_change
     with pytest.raises(ArchiveDamaged, match="has a gap" if is_missing else "is damaged") as refusal:
         await asyncio.to_thread(replayed, 0)
     [advised] = re.findall("--until '(.+?)'", str(refusal.value))
-    assert await asyncio.to_thread(replayed, time_ns(advised)) == {1}
+    assert await asyncio.to_thread(replayed, parse_past_time(advised, 0)) == {1}
     with pytest.raises(ArchiveDamaged, match="intact up to"):
         await asyncio.to_thread(replayed, time.time_ns())
 
