@@ -5,7 +5,7 @@ changes.
 
 - An answer is cached briefly, separately for each login. Concurrent requests for it share one call.
 - Scans may run for about a quarter of the wall-clock time. Other questions have a fixed rate limit. Visitors take turns.
-- Questions that read a whole tree have their own threads, and their answers are cached much longer.
+- Questions that read a whole tree have their own threads, and an answer that took long is cached for up to 15 minutes.
 - If the cluster is slow or unreachable, a page gets the last answer and its age. If the cluster refuses the call, the last
   answer is discarded.
 """
@@ -42,7 +42,7 @@ _SCAN_FRESH: Final = 20  # a scan is cached for this multiple of its duration, w
 # leader.
 _WORK_MAX_S: Final = 0.5
 _FRESH_MAX_S: Final = 30.0
-TREE_FRESH_S: Final = 900.0
+_TREE_FRESH_MAX_S: Final = 900.0
 _WAIT_S: Final = 15.0
 _WAIT_WITH_ANSWER_S: Final = 0.7
 _ENTRIES_MAX: Final = 512
@@ -114,6 +114,12 @@ class AnswerCache:
         """Drop all answers after an action, so that the next page shows its effect."""
         self._entries.clear()
 
+    def discard(self, access: VisitorAccess, question: Question[Any], *arguments: Hashable) -> None:
+        """Drop one answer. A call that is under way goes on, and gives the next one."""
+        if (entry := self._entries.get((access, question, arguments))) is not None:
+            entry.answer = entry.error = None
+            entry.fresh_until_s = entry.stale_from_s = 0.0
+
     async def get[T](self, access: VisitorAccess, question: Question[T], *arguments: Hashable) -> CachedAnswer[T]:
         """Return the cached answer to a question, after refreshing it if it has expired. Raises ClientError."""
         entry = self._entry((access, question, arguments))
@@ -140,7 +146,7 @@ class AnswerCache:
         self, entry: _CacheEntry, access: VisitorAccess, question: Question[Any], arguments: tuple[Hashable, ...]
     ) -> None:
         lane = question.scans, question.reads_tree
-        fresh_s = TREE_FRESH_S if question.reads_tree else FRESH_S
+        fresh_s = FRESH_S
         limiter, threads = self._limiters[question.scans], self._threads[lane]
         try:
             async with self._turns[access.name, lane]:
@@ -149,10 +155,12 @@ class AnswerCache:
                 try:
                     value = await asyncio.get_running_loop().run_in_executor(threads, question.ask, access, *arguments)
                 finally:
+                    took_s = self._clock() - began_s
                     if question.scans:
-                        took_s = self._clock() - began_s
                         limiter.charge(SCAN_COST * min(took_s, _WORK_MAX_S))
                         fresh_s = min(max(fresh_s, _SCAN_FRESH * took_s), _FRESH_MAX_S)
+                    elif question.reads_tree:
+                        fresh_s = min(max(fresh_s, _SCAN_FRESH * took_s), _TREE_FRESH_MAX_S)
         except ClientError as error:
             if not is_unreachable(error):
                 entry.answer = None

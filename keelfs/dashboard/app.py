@@ -14,7 +14,6 @@ import ipaddress
 import re
 import secrets
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -32,6 +31,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.dashboard import actions, pages, questions, rendering
 from keelfs.dashboard.answers import AnswerCache, is_refusal, is_unreachable
+from keelfs.dashboard.attempts import Attempts
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.logins import Logins
 from keelfs.dashboard.visit import FormFields, Visit, url
@@ -63,9 +63,10 @@ HEADERS: Final = {
 _STATIC: Final = {"style.css": "text/css", "live.js": "text/javascript", "icon.svg": "image/svg+xml"}
 _FORM_BYTES_MAX: Final = 2 * TOKEN_BYTES_MAX
 _FORM_S: Final = 10.0
-_ACTIONS_AT_ONCE: Final = 4
+_ACTION_WAIT_S: Final = 10.0  # then a page says that the action is running, before a proxy gives up
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?")
-_OWN_PAGE: Final = re.compile(r"/[a-z]*(\?[!-~]*)?")
+_OWN_PAGE: Final = re.compile(r"/[a-z-]*(\?[!-~]*)?")
+_PREFIX: Final = re.compile(r"(?:/[\w~@:-][\w.~@:-]*)*", re.ASCII)
 _STATUSES: Final[dict[int, HTTPStatus]] = {
     ExitCode.NO_VOLUME: HTTPStatus.NOT_FOUND,
     ExitCode.USAGE: HTTPStatus.BAD_REQUEST,
@@ -90,12 +91,12 @@ class Dashboard:
         self._options = options
         self._answers = AnswerCache(time.monotonic)
         self._templates = rendering.environment()
-        self._acting: set[str] = set()  # the names of visitors with an action in progress
-        self._action_threads = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
+        self._attempts = Attempts(self._answers.expire)
         routes: list[tuple[str, str, Handler]] = [
             *((page.path, "GET", partial(self._authenticated, partial(self._page, page))) for page in pages.PAGES),
             *((f"/{name}", "GET POST", partial(self._authenticated, partial(self._action, name))) for name in actions.ACTIONS),
             *((f"/static/{name}", "GET", partial(_static, _read(name), kind)) for name, kind in _STATIC.items()),
+            ("/count", "POST", partial(self._authenticated, self._count_again)),
             ("/login", "GET POST", self._log_in),
             ("/logout", "POST", self._log_out),
             ("/{other:path}", "GET", self._not_found),
@@ -114,7 +115,10 @@ class Dashboard:
             )
             response = PlainTextResponse(message, HTTPStatus.MISDIRECTED_REQUEST)
         elif request.method == "POST" and not _is_own_origin(request):
-            response = PlainTextResponse("This form was sent by another site.\n", HTTPStatus.FORBIDDEN)
+            message = "This form was sent by another site, or a reverse proxy does not pass on the Host header with its port.\n"
+            response = PlainTextResponse(message, HTTPStatus.FORBIDDEN)
+        elif not _PREFIX.fullmatch(_prefix(request)):
+            response = PlainTextResponse("X-Forwarded-Prefix must be a path, such as /keelfs.\n", HTTPStatus.BAD_REQUEST)
         else:
             try:
                 response = await handler(request)
@@ -135,7 +139,7 @@ class Dashboard:
         login = self.logins.find(request.cookies.get(_cookie_name(request), ""))
         if login is None:
             next_page = f"{request.url.path}?{request.scope['query_string'].decode('latin-1')}".rstrip("?")
-            return _redirect(url("/login", next=next_page if next_page != "/" else ""))
+            return _redirect(request, url("/login", next=next_page if next_page != "/" else ""))
         visit = self._visit(request, login)
         try:
             await self._load_grants(visit)
@@ -154,7 +158,9 @@ class Dashboard:
         )
         may_act = self._options.allow_actions and not login.looks_only
         query = FormFields(request.scope["query_string"])
-        return Visit(login, access, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes)
+        return Visit(
+            login, access, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes, prefix=_prefix(request)
+        )
 
     async def _load_grants(self, visit: Visit) -> None:
         visit.login.grants = (await self._answers.get(visit.access, questions.GRANTS)).value
@@ -163,7 +169,7 @@ class Dashboard:
 
     async def _page(self, page: pages.WebPage, request: Request, visit: Visit) -> Response:
         if page is pages.PAGES[0] and (offered := pages.menu(visit)) and page not in offered:
-            return _redirect(offered[0].path)
+            return _redirect(request, offered[0].path)
         return self._render(
             request, visit, page.gather.__name__, {"title": page.title, "live": True} | await pages.with_health(page, visit)
         )
@@ -173,27 +179,38 @@ class Dashboard:
         if not visit.may_act:
             command = "token login" if self._options.allow_actions else "cluster dashboard"
             raise _forbidden(f"this is a read-only view; actions need `keelfs {command} --allow-actions`")
-        context = {"title": action.title, "action": action, "done": "", "error": None, "typed": FormFields(b"")}
-        if request.method != "POST":
-            return self._render(request, visit, "action", context)
-        context["typed"] = form = await _signed_form(request, visit.login)
-        if visitor in self._acting:
-            raise ClientError("your last action is still running; try again when it has finished")
+        own_url = url(request.url.path, **visit.query.by_name | {"ticket": visit.query.text("ticket") or secrets.token_hex(8)})
+        if request.method == "POST":
+            form = await _signed_form(request, visit.login)
 
-        def run() -> str:
-            with visit.access.client(unpooled=True) as client:
-                return action.run(client, visit.query, form)
+            def run() -> str:
+                with visit.access.client(unpooled=True) as client:
+                    done = action.run(client, visit.query, form)
+                _log.info("action", action=name, visitor=visitor, address=visit.access.address)
+                return done
 
-        self._acting.add(visitor)
-        try:
-            context["done"] = await asyncio.get_running_loop().run_in_executor(self._action_threads, run)
-        except ClientError as error:
-            return self._render(request, visit, "action", context | {"error": error}, _status(error))
-        finally:
-            self._acting.remove(visitor)
-            self._answers.expire()  # even a failed action may have had a partial effect
-        _log.info("action", action=name, visitor=visitor, address=visit.access.address)
-        return self._render(request, visit, "action", context)
+            await asyncio.wait([self._attempts.submit(visitor, own_url, form, run).outcome], timeout=_ACTION_WAIT_S)
+            return _redirect(request, own_url)
+        attempt = self._attempts.find(visitor, own_url)
+        outcome = attempt.outcome.result() if attempt is not None and attempt.outcome.done() else None
+        context = {
+            "title": action.title,
+            "action": action,
+            "own_url": _prefix(request) + own_url,
+            "back": _prefix(request) + action.back(visit.query),
+            "attempt": attempt,
+            "outcome": outcome,
+            "live": attempt is not None and outcome is None,
+        }
+        status = _status(outcome) if isinstance(outcome, ClientError) else HTTPStatus.OK
+        return self._render(request, visit, "action", context, status)
+
+    async def _count_again(self, request: Request, visit: Visit) -> Response:
+        """Discard the count of a tree, so that its page starts a new one. This changes nothing, so every visitor may."""
+        await _signed_form(request, visit.login)
+        volume = visit.query.text("volume")
+        self._answers.discard(visit.access, questions.USAGE, volume, visit.path(volume))
+        return _redirect(request, url("/usage", **visit.query.by_name))
 
     async def _not_found(self, request: Request) -> Response:
         raise ClientError("there is no such page", exit_code=ExitCode.NO_VOLUME)
@@ -203,7 +220,7 @@ class Dashboard:
     async def _log_in(self, request: Request) -> Response:
         query = FormFields(request.scope["query_string"])
         next_page = query.text("next", TOKEN_BYTES_MAX)
-        response = _redirect(next_page if _OWN_PAGE.fullmatch(next_page) else "/")
+        response = _redirect(request, next_page if _OWN_PAGE.fullmatch(next_page) else "/")
         try:
             if request.method == "POST":
                 token = (await _form(request)).text("token", _FORM_BYTES_MAX)
@@ -221,15 +238,17 @@ class Dashboard:
         self.logins.add(login)
         _log.info("login", visitor=login.name, address=visit.access.address)
         secure = self._options.https or request.headers.get("origin", "").startswith("https:")
-        response.set_cookie(_cookie_name(request), login.key, httponly=True, samesite="lax", secure=secure)
+        response.set_cookie(
+            _cookie_name(request), login.key, path=f"{_prefix(request)}/", httponly=True, samesite="lax", secure=secure
+        )
         return response
 
     async def _log_out(self, request: Request) -> Response:
         if (login := self.logins.find(request.cookies.get(_cookie_name(request), ""))) is not None:
             await _signed_form(request, login)
             self.logins.remove(login)
-        response = _redirect("/login")
-        response.delete_cookie(_cookie_name(request))
+        response = _redirect(request, "/login")
+        response.delete_cookie(_cookie_name(request), path=f"{_prefix(request)}/")
         return response
 
     def _login_form(self, request: Request, error: ClientError | None) -> Response:
@@ -251,6 +270,7 @@ class Dashboard:
         oldest = min([answer for answer in used if answer.stale] or used, key=lambda answer: answer.at_s, default=None)
         frame = {
             "visit": visit,
+            "url": lambda page_path, /, **parameters: _prefix(request) + url(page_path, **parameters),
             "menu": pages.menu(visit) if visit is not None else [],
             "offered": actions.offered(visit) if visit is not None else set(),
             "here": request.url.path,
@@ -274,8 +294,13 @@ def _forbidden(message: str) -> ClientError:
     return ClientError(message, exit_code=ExitCode.DENIED, errno=errno.EACCES)
 
 
-def _redirect(location: str) -> Response:
-    return RedirectResponse(location, HTTPStatus.SEE_OTHER)
+def _prefix(request: Request) -> str:
+    """Return the path that a reverse proxy has removed from the start of the URL. Links and redirects put it back."""
+    return request.headers.get("x-forwarded-prefix", "").removesuffix("/")
+
+
+def _redirect(request: Request, location: str) -> Response:
+    return RedirectResponse(_prefix(request) + location, HTTPStatus.SEE_OTHER)
 
 
 def _cookie_name(request: Request) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -189,7 +190,8 @@ async def usage(visit: Visit) -> TemplateContext:
             [[(sample.time_s, sample.bytes) for sample in history.samples]], 1024, (first.time_s, last.time_s)
         )
         context |= {"growth": growth, "first": first, "last": last}
-    return context | {"path": path, "usage": charts, "live": isinstance(charts, ClientError) and is_unreachable(charts)}
+    is_counting = isinstance(charts, ClientError) and is_unreachable(charts)
+    return context | {"path": path, "usage": charts, "now_s": time.time(), "live": is_counting}
 
 
 async def sessions(visit: Visit) -> TemplateContext:

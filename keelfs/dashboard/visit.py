@@ -59,7 +59,7 @@ class Visit:
     """One request for a page.
 
     `may_act` is true if both the dashboard and the login allow actions. `kubernetes` is None if the dashboard has no access to
-    Kubernetes.
+    Kubernetes. `prefix` is the path under which a reverse proxy serves the dashboard.
     """
 
     def __init__(
@@ -71,6 +71,7 @@ class Visit:
         *,
         may_act: bool,
         kubernetes: KubernetesObserver | None = None,
+        prefix: str = "",
     ) -> None:
         self.kubernetes: Final = kubernetes
         self.login: Final = login
@@ -79,6 +80,7 @@ class Visit:
         self.may_act: Final = may_act
         self.used: Final[list[CachedAnswer[Any]]] = []
         self._answers = answers
+        self._prefix = prefix
 
     async def ask[T](self, question: Question[T], *arguments: Hashable) -> T:
         """The answer to a question, perhaps from the cache. Raises ClientError."""
@@ -104,7 +106,7 @@ class Visit:
 
     def url_with(self, page_path: str, /, **changed: object) -> str:
         """Build a link with this request's parameters, overridden by `changed`."""
-        return url(page_path, **(self.query.by_name | changed))
+        return self._prefix + url(page_path, **(self.query.by_name | changed))
 
     async def volumes(self) -> list[str]:
         """Return the names of the volumes that the visitor can select. Operators and mirrors get the largest first.

@@ -17,7 +17,7 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.dashboard.logins import sign_login
 from keelfs.tls.certificates import make_missing
 from tests.kit.real.cluster import Process
-from tests.kit.waiting import DEADLINE_S
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 
 def files_of(certs: Path, name: str) -> ClientTlsFiles:
@@ -79,6 +79,13 @@ class Visitor:
 
     def post(self, path: str, form: dict[str, Any], **headers: str) -> Reply:
         return self._request("POST", path, urlencode(form), {"Origin": self.origin, **headers})
+
+    def act(self, path: str, form: dict[str, Any]) -> Reply:
+        """Send the form of an action, and return the page of its result."""
+        reply = self.post(path, form)
+        assert reply.status == 303, reply.text
+        location = reply.headers["Location"]
+        return wait_for(lambda: "data-live" not in (page := self.get(location)).body and page, "the action", every_s=0.2)
 
     def log_in(self, token: str) -> Visitor:
         reply = self.post("/login", {"token": token})

@@ -9,6 +9,7 @@ import re
 import select
 import ssl
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
@@ -205,13 +206,13 @@ def test_dashboard_actions_need_allow_actions_an_admin_login_and_a_valid_form_ke
     assert "keelfs token login --allow-actions" in viewer.post(path, {"key": viewer.form_key(), "inodes": "1M"}).text
     cluster.keelfs("grant", "add", "dash-ops", cluster.address, "--role", "operator")
     operator = on_admin_port().log_in(token_of(CERTS, "dash-ops", actions=True))
-    assert "only the role operator" in operator.post(path, {"key": operator.form_key(), "inodes": "1M"}).text
+    assert "only the role operator" in operator.act(path, {"key": operator.form_key(), "inodes": "1M"}).text
     acting_admin = on_admin_port().log_in(token_of(CERTS, "admin", actions=True))
     assert acting_admin.post(path, {"key": operator.form_key(), "inodes": "1M"}).status == 403
     with cluster.admin() as client:
         assert not list(client.quotas(VOLUME))
     assert (
-        "allows any size and 1,000,000 inodes" in acting_admin.post(path, {"key": acting_admin.form_key(), "inodes": "1M"}).text
+        "allows any size and 1,000,000 inodes" in acting_admin.act(path, {"key": acting_admin.form_key(), "inodes": "1M"}).text
     )
     assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
@@ -229,16 +230,41 @@ def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_p
     assert f"no directory {VOLUME}:/a b" in visitor.get(f"/snapshots{query}").text
     asyncio.run(mkdir(cluster.url, b"a b"))
     asyncio.run(mkdir(f"{cluster.url}/a b", b"earlier"))
-    assert "is created" in visitor.post(f"/create-snapshot{query}", form).text
+    assert "is created" in visitor.act(f"/create-snapshot{query}", form).text
     asyncio.run(mkdir(f"{cluster.url}/a b", b"later", instead_of=b"earlier"))
     page = visitor.get(f"/snapshots{query}&old=%3Cv1%3E")
     assert "later/ added" in page.text
     assert "<v1>" not in page.body
     links = {name: html.unescape(link) for link, name in re.findall(r'href="(/(\w+)-snapshot[^"]*)"', page.body)}
-    assert "1 restored and 1 removed" in visitor.post(links["restore"], form).text
-    assert "is deleted" in visitor.post(links["delete"], form).text
+    assert "1 restored and 1 removed" in visitor.act(links["restore"], form).text
+    assert "is deleted" in visitor.act(links["delete"], form).text
     text = visitor.get(f"/snapshots{query}").text
     assert ("<v1>" in text, "before-restore-" in text) == (False, True)
+
+
+def test_a_form_that_is_sent_again_acts_once(cluster, on_admin_port):
+    visitor = on_admin_port().log_in(token_of(CERTS, "admin", actions=True))
+    [target] = re.findall(r'id="confirmation"[^>]* action="([^"]*)"', visitor.get(f"/create-snapshot?volume={VOLUME}").body)
+    target, form = html.unescape(target), {"key": visitor.form_key(), "attempt": 0}
+    assert "That failed" in visitor.act(target, form | {"name": "a/b"}).text
+    assert "That failed" in visitor.act(target, form | {"name": "late"}).text
+    with ThreadPoolExecutor(4) as threads:
+        replies = list(threads.map(lambda _: visitor.act(target, form | {"name": "once", "attempt": 1}), range(4)))
+    assert all("The snapshot once of test:/ is created." in reply.text for reply in replies)
+    assert "is deleted" in visitor.act(f"/delete-snapshot?volume={VOLUME}&snapshot=once", form).text
+    assert "is created" in visitor.act(target, form | {"name": "once", "attempt": 2}).text
+    assert not re.search(r"\b(once|late)\b", visitor.get(f"/snapshots?volume={VOLUME}").text)
+
+
+def test_every_link_has_the_prefix_of_a_reverse_proxy(on_admin_port):
+    visitor = on_admin_port().log_in(token_of(CERTS, "admin", actions=True))
+    for path in (*(page.path for page in PAGES), "/quota", "/backup", "/missing"):
+        body = visitor.get(f"{path}?volume={VOLUME}", **{"X-Forwarded-Prefix": "/a/b/"}).body
+        links = re.findall(r' (?:href|src|action)="([^"#]+)"', body)
+        assert {link[:5] for link in links} == {"/a/b/"}, path
+        assert not any(link.startswith("/a/b/a/b") for link in links), path
+    for prefix in ("//example", "a", "/a b", "/..", '/"'):
+        assert visitor.get("/", **{"X-Forwarded-Prefix": prefix}).status == 400
 
 
 def test_malformed_query_parameters_cause_no_server_error(admin):

@@ -144,12 +144,20 @@ async def test_polling_does_not_scan_a_tree_again_and_a_scan_delays_no_other_pag
     try:
         await asyncio.sleep(0)
         assert all([(await cache.get(access_of("a"), Question(bool, scans=is_scan))).value for is_scan in (False, True)])
+        await until(lambda: len(calls) == 2)
+        clock.now_s += 60
     finally:
         release.set()
     await scans
     clock.now_s += 600
     await cache.get(access_of("a"), scan, "x")
     assert sorted(calls) == ["x", "y"]
+    cache.discard(access_of("a"), scan, "x")
+    await asyncio.gather(*[cache.get(access_of("a"), scan, path) for path in "xyxy"])
+    assert sorted(calls) == ["x", "x", "y"]
+    clock.now_s += 60  # the last scan took no time, so its answer is not worth keeping
+    await cache.get(access_of("a"), scan, "x")
+    assert sorted(calls) == ["x", "x", "x", "y"]
 
 
 async def test_a_cached_answer_is_served_during_an_outage_but_not_after_a_denial():
