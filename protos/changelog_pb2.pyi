@@ -68,6 +68,11 @@ class WatchRequest(_message.Message):
     ONCE_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    FORMER_FILES_FIELD_NUMBER: _builtins.int
+    SINCE_NS_FIELD_NUMBER: _builtins.int
+    UNTIL_NS_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    WORDS_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume. Empty means all volumes, which only an administrator may ask for."""
     path: _builtins.str
@@ -90,6 +95,18 @@ class WatchRequest(_message.Message):
     """With `once` and without a cursor, show this site's records from `after` up to this index. This is for browsing."""
     cursor: _builtins.str
     """Start after this cursor. Empty or "0" means the beginning of history."""
+    former_files: _builtins.bool
+    """With `once`: also report the files and directories that had `path` before, until they lost it. The path need not exist."""
+    since_ns: _builtins.int
+    """Report only changes from this time on, in nanoseconds since 1970. Older records may be missing without an error."""
+    until_ns: _builtins.int
+    """Report only changes before this time. 0 means no limit."""
+    uid: _builtins.int
+    """Report only the changes of this user."""
+    @_builtins.property
+    def words(self) -> _containers.RepeatedCompositeFieldContainer[Global___SearchWord]:
+        """Report only changes that match all of these, of which there may be 16."""
+
     def __init__(
         self,
         *,
@@ -103,14 +120,49 @@ class WatchRequest(_message.Message):
         once: _builtins.bool = ...,
         until: _builtins.int = ...,
         cursor: _builtins.str = ...,
+        former_files: _builtins.bool = ...,
+        since_ns: _builtins.int = ...,
+        until_ns: _builtins.int = ...,
+        uid: _builtins.int | None = ...,
+        words: _abc.Iterable[Global___SearchWord] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_uid", b"_uid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cursor", b"cursor", "digest", b"digest", "effective_only", b"effective_only", "from_now", b"from_now", "once", b"once", "path", b"path", "raw_path", b"raw_path", "until", b"until", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_uid", b"_uid", "after", b"after", "cursor", b"cursor", "digest", b"digest", "effective_only", b"effective_only", "former_files", b"former_files", "from_now", b"from_now", "once", b"once", "path", b"path", "raw_path", b"raw_path", "since_ns", b"since_ns", "uid", b"uid", "until", b"until", "until_ns", b"until_ns", "volume", b"volume", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__uid: _TypeAlias = _typing.Literal["uid"]  # noqa: Y015
+    _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
 
 Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
+
+@_typing.final
+class SearchWord(_message.Message):
+    """A change matches if it has the text or is of the user."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """A part of the change's `op`, `action`, paths, `identity`, `client` or `machine`, in any letter case. At most 256 characters."""
+    uid: _builtins.int
+    """The user that the text may name."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        uid: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_uid", b"_uid", "uid", b"uid"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_uid", b"_uid", "text", b"text", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__uid: _TypeAlias = _typing.Literal["uid"]  # noqa: Y015
+    _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
+
+Global___SearchWord: _TypeAlias = SearchWord  # noqa: Y015
 
 @_typing.final
 class Changes(_message.Message):
@@ -146,6 +198,8 @@ class Changes(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     UP_TO_DATE_FIELD_NUMBER: _builtins.int
     TRAILERS_FIELD_NUMBER: _builtins.int
+    SELECTS_FIELD_NUMBER: _builtins.int
+    IS_MISSING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The index of the last record that the node has read completely. Each site has its own indexes."""
     digest: _builtins.bytes
@@ -160,6 +214,10 @@ class Changes(_message.Message):
     """The reader has every change that was acknowledged until a moment ago. Such a heartbeat comes every second or two. With
     `once`, the last message has this set, unless the node is a mirror that lags or a cluster that was replaced.
     """
+    selects: _builtins.bool
+    """The node obeys `former_files` and the fields after it, which 0.5.0 ignores."""
+    is_missing: _builtins.bool
+    """With `former_files`: nothing has the path now."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]:
         """The next changes, in order."""
@@ -179,10 +237,12 @@ class Changes(_message.Message):
         cursor: _builtins.str = ...,
         up_to_date: _builtins.bool = ...,
         trailers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        selects: _builtins.bool = ...,
+        is_missing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cursor", b"cursor", "digest", b"digest", "has_gap", b"has_gap", "index", b"index", "now_ns", b"now_ns", "trailers", b"trailers", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "cursor", b"cursor", "digest", b"digest", "has_gap", b"has_gap", "index", b"index", "is_missing", b"is_missing", "now_ns", b"now_ns", "selects", b"selects", "trailers", b"trailers", "up_to_date", b"up_to_date"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -214,6 +274,8 @@ class Change(_message.Message):
     DETAILS_JSON_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
     RESCAN_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The index of its record. Each site has its own indexes."""
     item: _builtins.int
@@ -237,9 +299,9 @@ class Change(_message.Message):
     inode: _builtins.int
     """The file's inode number, or 0."""
     uid: _builtins.int
-    """The acting user, if the operation has one."""
+    """The user who made the change. It is absent for work of the service or on the admin port, and for a write that 0.5.0 logged."""
     gid: _builtins.int
-    """That user's primary group."""
+    """That user's primary group. It is absent for writes."""
     session: _builtins.int
     """The session that made the change, or that it concerns. 0 if there is none, or it is hidden from the caller."""
     client: _builtins.str
@@ -258,6 +320,10 @@ class Change(_message.Message):
     """It has brought names that the stream does not list, such as those of a clone, or of a tree that was moved in. To learn
     them, look at `path` and `new_path`, or at the whole tree if it has neither.
     """
+    action: _builtins.str
+    """What was done, for people, such as "write", "chmod 0644" or "restore". Later releases may reword it."""
+    machine: _builtins.str
+    """The host name in `client`. It may be visible to a caller from whom `client` is hidden."""
     def __init__(
         self,
         *,
@@ -281,10 +347,12 @@ class Change(_message.Message):
         details_json: _builtins.str = ...,
         cursor: _builtins.str = ...,
         rescan: _builtins.bool = ...,
+        action: _builtins.str = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "client", b"client", "cursor", b"cursor", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "identity", b"identity", "index", b"index", "inode", b"inode", "item", b"item", "new_path", b"new_path", "op", b"op", "path", b"path", "raw_new_path", b"raw_new_path", "raw_path", b"raw_path", "rescan", b"rescan", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "action", b"action", "client", b"client", "cursor", b"cursor", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "identity", b"identity", "index", b"index", "inode", b"inode", "item", b"item", "machine", b"machine", "new_path", b"new_path", "op", b"op", "path", b"path", "raw_new_path", b"raw_new_path", "raw_path", b"raw_path", "rescan", b"rescan", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gid: _TypeAlias = _typing.Literal["gid"]  # noqa: Y015
     _WhichOneofArgType__gid: _TypeAlias = _typing.Literal["_gid", b"_gid"]  # noqa: Y015
@@ -715,6 +783,7 @@ class HistoryFact(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     PERMISSIONS_FIELD_NUMBER: _builtins.int
+    PERMISSIONS_COMPLETE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The index of the entry until which the fact was true."""
     directory: _builtins.int
@@ -735,6 +804,8 @@ class HistoryFact(_message.Message):
     """How the client describes itself. This is not verified."""
     identity: _builtins.str
     """The client's authenticated identity. Empty without TLS."""
+    permissions_complete: _builtins.bool
+    """Set in a fact that says nothing else: the entry has raised the format, so that no later change of permissions lacks a fact."""
     @_builtins.property
     def permissions(self) -> Global___FormerPermissions:
         """Set in a fact about permissions."""
@@ -753,10 +824,11 @@ class HistoryFact(_message.Message):
         client: _builtins.str = ...,
         identity: _builtins.str = ...,
         permissions: Global___FormerPermissions | None = ...,
+        permissions_complete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["permissions", b"permissions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "identity", b"identity", "index", b"index", "item", b"item", "name", b"name", "parent", b"parent", "permissions", b"permissions", "session", b"session", "step", b"step", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "identity", b"identity", "index", b"index", "item", b"item", "name", b"name", "parent", b"parent", "permissions", b"permissions", "permissions_complete", b"permissions_complete", "session", b"session", "step", b"step", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
