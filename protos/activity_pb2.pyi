@@ -364,6 +364,7 @@ class Hint(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     PERSISTENT_VOLUME_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
     """A stable name, such as "store-slow" or "contended-directory"."""
     text: _builtins.str
@@ -378,6 +379,8 @@ class Hint(_message.Message):
     """The affected path, if any."""
     persistent_volume: _builtins.str
     """The affected Kubernetes PersistentVolume, if any."""
+    is_full: _builtins.bool
+    """Whether the hint is about a limit that is reached, so that the cluster's status has a warning about it too."""
     def __init__(
         self,
         *,
@@ -388,10 +391,11 @@ class Hint(_message.Message):
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
         persistent_volume: _builtins.str = ...,
+        is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "path", b"path", "persistent_volume", b"persistent_volume", "session", b"session", "text", b"text", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "is_full", b"is_full", "path", b"path", "persistent_volume", b"persistent_volume", "session", b"session", "text", b"text", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

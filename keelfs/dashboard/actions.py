@@ -7,20 +7,15 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
-from functools import partial
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
 
 from keelfs.admin.node import objections
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_count, parse_large_size
-from keelfs.base.wording import size_text
 from keelfs.core.access.grant import Role
-from keelfs.dashboard import trash
+from keelfs.dashboard import quota_form, trash
 from keelfs.dashboard.snapshots import AdminDirectory
 from keelfs.dashboard.visit import FormFields, Visit, place_text, url
-from keelfs.protos import admin_pb2
 from keelfs.rpc.admin_client import AdminClient
 
 
@@ -39,23 +34,6 @@ def _transfer(client: AdminClient, query: FormFields, _: FormFields) -> str:
 
 def _of_group(query: FormFields) -> str:
     return f" of Raft group {group}" if (group := query.number("group")) else ""
-
-
-def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
-    request = admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume=query.text("volume"), raw_path=query.raw("path")))
-    if not form.text("bytes") and not form.text("inodes"):
-        raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
-    usage_error = partial(ClientError, exit_code=ExitCode.USAGE)
-    if form.text("bytes"):
-        request.bytes = parse_large_size(form.text("bytes"), usage_error)
-    if form.text("inodes"):
-        request.inodes = parse_count(form.text("inodes"), usage_error)
-    limits = client.set_quota(request).limits
-    size, inodes = (
-        size_text(limits.bytes) if limits.bytes else "any size",
-        f"{limits.inodes:,}" if limits.inodes else "any number of",
-    )
-    return f"The quota of {_directory(query)} allows {size} and {inodes} inodes now."
 
 
 def _create_snapshot(client: AdminClient, query: FormFields, form: FormFields) -> str:
@@ -87,6 +65,10 @@ def _snapshots_page(query: FormFields) -> str:
     return url("/snapshots", volume=query.text("volume"), path=query.raw("path"))
 
 
+def _quotas_page(query: FormFields) -> str:
+    return url("/quotas", volume=query.text("volume"))
+
+
 def _directory(query: FormFields) -> str:
     return place_text(query.text("volume"), query.raw("path"))
 
@@ -99,6 +81,8 @@ class Action(NamedTuple):
     back: Callable[[FormFields], str]  # the page that shows its effect
     roles: tuple[Role, ...] = ()  # the roles that are offered this action, besides administrators
     inputs: tuple[tuple[str, str], ...] = ()  # names and labels
+    template: str = "action"
+    gather: Callable[[Visit], Awaitable[dict[str, Any]]] | None = None  # what the confirmation shows; raises ClientError
 
 
 ACTIONS: Final = {
@@ -119,12 +103,24 @@ ACTIONS: Final = {
     ),
     "quota": Action(
         "Set quota",
-        lambda query: f"Set the quota of {_directory(query)}?",
-        "An empty field keeps the present limit, and 0 removes it. Programs get EDQUOT when the directory reaches a limit.",
-        _set_quota,
-        lambda query: url("/quotas", volume=query.text("volume")),
+        lambda query: f"Set the quota of {quota_form.whose(query)}?",
+        "Programs get EDQUOT at a limit. They may exceed a soft limit for the grace period. Empty a field to remove its limit.",
+        quota_form.change,
+        _quotas_page,
         (Role.MOUNT,),
-        (("bytes", "Size, such as 500GiB"), ("inodes", "Inodes, such as 2M")),
+        quota_form.FIELDS,
+        "quota_form",
+        quota_form.present,
+    ),
+    "remove-quota": Action(
+        "Remove quota",
+        lambda query: f"Remove the quota of {quota_form.whose(query)}?",
+        "This removes its hard and soft limits, and its budget in the trash. Other quotas still apply, also a default one.",
+        quota_form.remove,
+        _quotas_page,
+        (Role.MOUNT,),
+        template="quota_form",
+        gather=quota_form.present,
     ),
     "restore": Action(
         "Restore",

@@ -193,7 +193,7 @@ class Dashboard:
             return _redirect(request, own_url)
         attempt = self._attempts.find(visitor, own_url)
         outcome = attempt.outcome.result() if attempt is not None and attempt.outcome.done() else None
-        context = {
+        context: dict[str, Any] = {
             "title": action.title,
             "action": action,
             "own_url": _prefix(request) + own_url,
@@ -202,8 +202,13 @@ class Dashboard:
             "outcome": outcome,
             "live": attempt is not None and outcome is None,
         }
+        if action.gather is not None and (attempt is None or attempt.has_failed):
+            try:
+                context |= await action.gather(visit)
+            except ClientError as error:
+                return self._problem(request, visit, outcome if isinstance(outcome, ClientError) else error)
         status = _status(outcome) if isinstance(outcome, ClientError) else HTTPStatus.OK
-        return self._render(request, visit, "action", context, status)
+        return self._render(request, visit, action.template, context, status)
 
     async def _count_again(self, request: Request, visit: Visit) -> Response:
         """Discard the count of a tree, so that its page starts a new one. This changes nothing, so every visitor may."""

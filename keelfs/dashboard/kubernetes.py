@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access.grant import Role
+from keelfs.core.space.fullness import Fullness, Meter
 from keelfs.csi.view.records import Limit
 from keelfs.csi.view.survey import TABLES, ProblemGroup, Row, Survey
 from keelfs.dashboard import questions
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
-#: Writes start failing before the last byte is used. So a limit counts as reached once the free space is below both this size
-#: and 1% of the limit.
-_FREE_BYTES_MIN: Final = 64 << 20
 _MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # the start of a hint about a mount
 _OTHER_PAGES_TIMEOUT_S: Final = 0.7  # other pages must not wait for a slow Kubernetes
 _LIMITS_S: Final = 3.0  # the page must also work while the servers are down
@@ -141,15 +139,11 @@ def limit_of(limit: pb.Limit) -> Limit:
 
     The exact usage is omitted, because limits are the key of cached surveys, and every change would cause a cache miss.
     """
-    lacks_bytes = limit.bytes_max > 0 and limit.bytes_max - limit.bytes <= min(_FREE_BYTES_MIN, limit.bytes_max // 100)
-    lacks_inodes = 0 < limit.inodes_max <= limit.inodes
-    shares = [
-        used / maximum if maximum else 0 for used, maximum in ((limit.bytes, limit.bytes_max), (limit.inodes, limit.inodes_max))
-    ]
-    unit = "bytes" if lacks_bytes or shares[0] >= shares[1] else "inodes"
-    return Limit(
-        limit.volume, _path_text(limit.path) if limit.path else None, limit.persistent_volume, unit, lacks_bytes or lacks_inodes
-    )
+    fullness = Fullness(Meter(limit.bytes, limit.bytes_max), Meter(limit.inodes, limit.inodes_max))
+    reached = fullness.reached
+    of_inodes = reached.of_inodes if reached else fullness.inodes.share > fullness.bytes.share
+    path = _path_text(limit.path) if limit.path else None
+    return Limit(limit.volume, path, limit.persistent_volume, "inodes" if of_inodes else "bytes", reached is not None)
 
 
 def _path_text(path: bytes) -> str:

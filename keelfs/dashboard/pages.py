@@ -12,6 +12,7 @@ from keelfs.admin.node import mirror_health
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.volume.quota_view import fullness
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access.grant import Role, components
@@ -64,6 +65,11 @@ async def overview(visit: Visit) -> TemplateContext:
     warnings = () if isinstance(view, ClientError) else judge(view).warnings
     findings = cluster.findings
     hints = [] if isinstance(activity, ClientError) else cluster.hints(activity.hints)
+    if any(warning.kind is ProblemKind.QUOTA_FULL for warning in warnings):
+        hints = [hint for hint in hints if not hint.is_full]  # the warnings name them
+    by_advice: dict[str, list[str]] = {}
+    for warning in warnings:
+        by_advice.setdefault(warning.advice, []).append(warning.text)
     problems = [
         *(finding.summary for finding in findings),
         *(hint.text for hint in hints if hint.cause not in advice.HARMLESS | set(ProblemKind)),
@@ -76,7 +82,7 @@ async def overview(visit: Visit) -> TemplateContext:
         unread["all Raft groups"] = visit.missing[0]
     return {
         "health": advice.overall(_health(view), problems, unread, has_hints=bool(hints)),
-        "warnings": warnings,
+        "warnings": by_advice,
         "view": view,
         "groups": [] if isinstance(view, ClientError) else _groups(view, activity),
         "activity": activity,
@@ -263,10 +269,13 @@ async def backups(visit: Visit) -> TemplateContext:
 
 
 async def mirrors(visit: Visit) -> TemplateContext:
-    status = await visit.ask(questions.MIRROR)
-    known_mirrors = [] if status.is_mirror else await visit.ask(questions.MIRRORS)
-    rows = [(mirror, next(mirror_health.at_source([mirror]), None)) for mirror in known_mirrors]
-    return {"own": status, "findings": list(mirror_health.at_mirror(status)), "mirrors": rows}
+    statuses = await visit.ask(questions.MIRROR)
+    is_source = not all(status.is_mirror for status in statuses.values())
+    rows = []
+    for group, known in sorted((await visit.ask(questions.MIRRORS)).items()) if is_source else ():
+        findings = {finding.subject: finding for finding in mirror_health.at_source(known)}
+        rows += [(group, mirror, findings.get(mirror.site)) for mirror in known]
+    return {"statuses": sorted(statuses.items()), "is_source": is_source, "mirrors": rows, "rules": mirror_health}
 
 
 async def changelog(visit: Visit) -> TemplateContext:
@@ -331,15 +340,8 @@ class Quotas(NamedTuple):
 
 
 def _fullest(volume_quotas: list[admin_pb2.Quota]) -> Quotas:
-    def share(quota: admin_pb2.Quota) -> float:
-        limits = quota.limits
-        pairs = (
-            (quota.bytes_used, limits.bytes or limits.soft_bytes),
-            (quota.files + quota.dirs, limits.inodes or limits.soft_inodes),
-        )
-        return max(used / limit if limit else 0 for used, limit in pairs)
-
-    return Quotas(sorted(volume_quotas, key=share, reverse=True)[:QUOTAS_SHOWN], len(volume_quotas))
+    ranked = sorted(volume_quotas, key=lambda quota: ((full := fullness(quota)).reached is not None, full.share), reverse=True)
+    return Quotas(ranked[:QUOTAS_SHOWN], len(volume_quotas))
 
 
 class WebPage(NamedTuple):

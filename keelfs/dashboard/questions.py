@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Concatenate, Final
 
-from keelfs.admin.node import cluster_view, mirror_health
+from keelfs.admin.node import cluster_view
 from keelfs.admin.node.all_groups import Gathered
 from keelfs.admin.node.group_activity import Leaders
 from keelfs.base.errors import ClientError
@@ -16,7 +16,7 @@ from keelfs.core.access import grant
 from keelfs.dashboard import change_search, snapshots, usage
 from keelfs.dashboard.answers import Question, is_refusal
 from keelfs.dashboard.clients import VisitorAccess
-from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.protos import activity_pb2, admin_pb2
 from keelfs.rpc.admin_client import AdminClient
 
 TILES_MAX: Final = 100
@@ -46,6 +46,18 @@ def _of_groups[T](
             return of_one(client, *arguments)
 
     return Question(ask, scans)
+
+
+def _by_group[T](call: Callable[[AdminClient], T]) -> Question[dict[int, T]]:
+    """Build a question for each Raft group's answer, by its number. The only group of a cluster has the number 0."""
+
+    def of_one(client: AdminClient) -> dict[int, T]:
+        return {0: call(client)}
+
+    def of_all(leaders: Leaders) -> Gathered[dict[int, T]]:
+        return leaders.ask(call)
+
+    return _of_groups(of_one, of_all)
 
 
 def _health(access: VisitorAccess) -> cluster_view.ClusterView:
@@ -84,20 +96,12 @@ def _mount(client: AdminClient | Leaders, session: int) -> Any:
     return client.mounts(activity_pb2.MountsRequest(session=session))
 
 
-def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
-    """Return the worst mirror status among the Raft groups, each of which follows its source independently."""
-    gathered = leaders.ask(AdminClient.mirror_status)
-    worst = max(gathered.value.values(), key=lambda status: (len(list(mirror_health.at_mirror(status))), status.lag_ms))
-    return Gathered(worst, gathered.missing)
-
-
-def _mirrors(leaders: Leaders) -> Gathered[list[changelog_pb2.KnownMirror]]:
-    gathered = leaders.ask(AdminClient.mirrors)
-    return Gathered([mirror for mirrors in gathered.value.values() for mirror in mirrors], gathered.missing)
-
-
 def _quotas(client: AdminClient, volume: str) -> list[admin_pb2.Quota]:
     return list(islice(client.quotas(volume), QUOTAS_MAX))
+
+
+def _quota(client: AdminClient, account: bytes) -> admin_pb2.Quota:
+    return client.quota(admin_pb2.QuotaAccount.FromString(account))  # a message cannot be the key of a cached answer
 
 
 def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryReply:
@@ -115,12 +119,13 @@ VOLUMES: Final = _of_groups(AdminClient.volumes, Leaders.volumes)
 HISTORY: Final = _of_cluster(AdminClient.history)
 TIMELINE: Final = _of_groups(AdminClient.timeline, Leaders.timeline)
 NEARLY_FULL: Final = _of_groups(AdminClient.nearly_full, Leaders.nearly_full, scans=True)
-MIRROR: Final = _of_groups(AdminClient.mirror_status, _worst_mirror)
-MIRRORS: Final = _of_groups(AdminClient.mirrors, _mirrors)
+MIRROR: Final = _by_group(AdminClient.mirror_status)
+MIRRORS: Final = _by_group(AdminClient.mirrors)
 MOUNT: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mount, _mount)
 MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mounts, _mounts, scans=True)
 VOLUME_MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
+QUOTA: Final = _of_cluster(_quota)
 SPACE: Final = _of_cluster(_space, scans=True)
 USAGE: Final = Question(usage.scan_usage, must_be_fresh=True, reads_tree=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)

@@ -10,11 +10,12 @@ import jinja2
 from markupsafe import Markup
 
 from keelfs import __version__
+from keelfs.admin.volume import quota_view, volume_view
 from keelfs.base.errors import ClientError
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
 from keelfs.base.wording import age_text, duration_text, rate_text, size_text, time_text
-from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.core.space.fullness import NEARLY_FULL
 from keelfs.csi.view.survey import TABLES
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
@@ -73,4 +74,5 @@ def environment() -> jinja2.Environment:
     env.filters.update(_FILTERS)
     env.tests["failed"] = lambda value: isinstance(value, ClientError)
     env.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES, NEARLY_FULL=NEARLY_FULL)
+    env.globals.update(fullness=quota_view.fullness, quota_view=quota_view, volume_view=volume_view)
     return env

@@ -19,7 +19,8 @@ from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
-from keelfs.core.space.quotas import NEARLY_FULL, in_use
+from keelfs.core.space.fullness import NEARLY_FULL
+from keelfs.core.space.quotas import in_use
 from keelfs.metaserver.activity import claims, directories, history
 from keelfs.metaserver.activity.mount_reports import mean_s, without_locks
 from keelfs.metaserver.activity.tally import LEADER
@@ -27,7 +28,8 @@ from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.hints import MountView
-from keelfs.metaserver.background.limit_survey import REPORTED_MAX, capacity_ratio, hard_ratio
+from keelfs.metaserver.background import full_quotas
+from keelfs.metaserver.background.limit_survey import FULL_NAMED_MAX, REPORTED_MAX, Fullest, LimitSurvey, capacity_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
@@ -131,12 +133,14 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         overheads = [overhead for overhead in leader_state.overhead_survey.overheads if request.volume in ("", overhead.volume)]
         all_hints = [
             *hints.about_leader(hints.Leader(load, len(sessions), sessions.sessions_max, activity.is_on)),
-            *await self._limit_hints(leader_state, volume, shows_names=shows_names),
             *hints.about_mounts(findings, self._volume_name),
             *hints.about_hot(reply.hot),
             *[hints.about_overhead(overhead, shows_names=shows_names) for overhead in overheads[: hints.NAMED_MAX]],
         ]
-        reply.hints.extend(sorted(all_hints, key=lambda hint: hints.CAUSES.index(hint.cause))[:LISTED_MAX])
+        # The hints about limits have a bound of their own, so that they name every tenant and push out nothing else.
+        listed = sorted(all_hints, key=hints.rank)[:LISTED_MAX] + await self._capacity_hints(volume)
+        listed += await self._quota_hints(leader_state.limit_survey, volume, shows_names=shows_names)
+        reply.hints.extend(sorted(listed, key=hints.rank))
         if referrals.has_groups(self._resources):
             reply.groups.append(await self._group_activity(leader_state))
         return reply
@@ -186,23 +190,32 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for row in rows:
             row.path = paths.get(row.ino, b"")
 
-    async def _limit_hints(self, leader_state: ElectedState, volume_id: int, *, shows_names: bool) -> list[pb.Hint]:
-        """Return hints about the fullest few volumes and the fullest few quotas."""
+    async def _capacity_hints(self, volume_id: int) -> list[pb.Hint]:
+        """Return a hint for each volume that is nearly full, the fullest first."""
         volumes = [volume for volume in reads.volumes(self._txn) if volume_id in (ALL, volume.id) and volume.is_live]
-        capacities, quotas = [], []
-        async for volume in paced(volumes):
-            if (ratio := capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
-                capacities.append((ratio, volume.name))
-            fullest = leader_state.limit_survey.fullest(volume.id)
-            quotas += [(quota, volume.name) for quota in fullest if quota.ratio >= NEARLY_FULL]
-        quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
-        limit_hints = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
-        for quota, name in quotas:
-            is_directory = quota.kind == QUOTA_DIRECTORY
-            paths = await self._paths([quota.number] if shows_names and is_directory else [])
-            mark = claims.mark_of(self._txn, quota.number) if is_directory else claims.KubernetesMark()
-            limit_hints.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
-        return limit_hints
+        found = [
+            (ratio, volume.name, full_quotas.capacity(self._txn, volume.id))
+            async for volume in paced(volumes)
+            if (ratio := capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL
+        ]
+        named = [hints.about_capacity(name, fullness) for _, name, fullness in sorted(found, reverse=True)[:FULL_NAMED_MAX]]
+        return named + hints.about_more("volume", len(found) - len(named))
+
+    async def _quota_hints(self, survey: LimitSurvey, volume_id: int, *, shows_names: bool) -> list[pb.Hint]:
+        """Return a hint for each quota that was nearly full in the last survey and still is, the fullest first."""
+        surveyed = [quota for quota in survey.nearly_full if volume_id in (ALL, quota.volume)]
+        named, others = surveyed[:FULL_NAMED_MAX], surveyed[FULL_NAMED_MAX:]
+        paths = await self._paths([quota.number for quota in named if shows_names and quota.kind == QUOTA_DIRECTORY])
+        quota_hints = []
+        async for quota in paced(named):
+            if (fullness := survey.now(quota)) is not None:
+                is_directory = quota.kind == QUOTA_DIRECTORY
+                mark = claims.mark_of(self._txn, quota.number) if is_directory else claims.KubernetesMark()
+                path = paths.get(quota.number, b"") if is_directory else b""
+                fullest = Fullest(fullness.share, quota.kind, quota.number)
+                quota_hints.append(hints.about_quota(self._volume_name(quota.volume), fullest, path, mark))
+                quota_hints[-1].is_full = fullness.reached is not None
+        return quota_hints + hints.about_more("quota", len(others))
 
     @answering
     async def Timeline(self, request: pb.TimelineRequest, context: object) -> pb.TimelineReply:
@@ -210,21 +223,20 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def NearlyFull(self, request: pb.NearlyFullRequest, call: Call) -> pb.NearlyFullReply:
-        surveyed, reply = self._leader_state().limit_survey.nearly_full, pb.NearlyFullReply()
+        survey, reply = self._leader_state().limit_survey, pb.NearlyFullReply()
+        surveyed = [quota for quota in survey.nearly_full if quota.kind == QUOTA_DIRECTORY]
         async for volume in paced([volume for volume in reads.volumes(self._txn) if volume.is_live]):
             if len(reply.limits) < REPORTED_MAX and (capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
                 usage, settings = in_use(self._txn, volume.id)
                 row = reply.limits.add(volume=volume.name, path=b"/", bytes=usage.bytes, inodes=usage.inodes)
                 row.bytes_max, row.inodes_max = settings.capacity_bytes, settings.inodes_max
-        paths = await self._paths([quota.ino for quota in surveyed if call.role is Role.ADMIN])
-        async for _, number, ino in paced(surveyed):
-            account = directories.account(self._txn, ino)
-            if account is not None and account.limits is not None and hard_ratio(account) >= NEARLY_FULL:
-                row = reply.limits.add(
-                    volume=self._volume_name(number), bytes=account.bytes, inodes=account.files + account.dirs
-                )
-                row.bytes_max, row.inodes_max = account.limits.bytes, account.limits.inodes_max
-                row.path, row.persistent_volume = paths.get(ino, b""), claims.mark_of(self._txn, ino).persistent_volume
+        paths = await self._paths([quota.number for quota in surveyed if call.role is Role.ADMIN])
+        async for quota in paced(surveyed):
+            fullness = survey.now(quota)
+            if fullness is not None and any(meter.hard and meter.share >= NEARLY_FULL for meter in fullness[:2]):
+                row = reply.limits.add(volume=self._volume_name(quota.volume), path=paths.get(quota.number, b""))
+                (row.bytes, row.bytes_max, _), (row.inodes, row.inodes_max, _), _ = fullness
+                row.persistent_volume = claims.mark_of(self._txn, quota.number).persistent_volume
         return reply
 
     async def _paths(self, inodes: Sequence[int]) -> dict[int, bytes]:

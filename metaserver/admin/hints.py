@@ -6,11 +6,11 @@ A hint has one sentence that says what is wrong, and one that says what to do. d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
-from keelfs.base.wording import size_text
+from keelfs.base.wording import counted, size_text
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
-from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.core.space.fullness import NEARLY_FULL, Fullness
 from keelfs.metaserver.activity.claims import KubernetesMark
 from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, MountGauges, TallySummary, mean_s
 from keelfs.metaserver.background.limit_survey import Fullest
@@ -249,6 +249,10 @@ CAUSES: Final = (
 )
 
 
+def rank(hint: Hint) -> int:
+    return CAUSES.index(hint.cause)
+
+
 class RuleMatch(NamedTuple):
     """A rule that applies to a mount."""
 
@@ -312,9 +316,20 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
     ][:NAMED_MAX]
 
 
-def about_capacity(volume: str, ratio: float) -> Hint:
-    advice = "Delete files, or raise its capacity with `keelfs volume set`."
-    return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
+def about_capacity(volume: str, fullness: Fullness) -> Hint:
+    return Hint(
+        cause="volume-nearly-full",
+        text=f"The volume {volume} is {fullness.share:.0%} full.",
+        advice="Delete files, or raise its capacity with `keelfs volume set`.",
+        volume=volume,
+        is_full=fullness.reached is not None,
+    )
+
+
+def about_more(noun: Literal["volume", "quota"], count: int) -> list[Hint]:
+    """Return the hint about the nearly full volumes or quotas that no other hint names, if there are any."""
+    text = f"The last survey found {counted(count, f'more {noun}', f'more {noun}s')} nearly full."
+    return [Hint(cause=f"{noun}-nearly-full", text=text, advice=f"See them with `keelfs {noun} list`.")] if count else []
 
 
 def about_overhead(overhead: Overhead, *, shows_names: bool) -> Hint:

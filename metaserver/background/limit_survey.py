@@ -3,7 +3,7 @@
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. A status request reads their current values again;
  - the quotas that are full. While there are few accounts, a status request looks for them itself, and so is never outdated;
- - the fullest quota of each kind, for metrics and hints, and the directories that are nearly full, for the dashboard;
+ - the fullest quota of each kind, for metrics, and all that are nearly full, for hints and the dashboard;
  - whether anything has a limit on bytes. If nothing has, clients need not reserve quota (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
 """
@@ -13,21 +13,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
-from keelfs.core.codec import AccountRecord
 from keelfs.core.entry import QUOTA_DIRECTORY
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Volume
 from keelfs.core.space import quotas
-from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.core.space.fullness import NEARLY_FULL, Fullness
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background import full_quotas
 from keelfs.metaserver.errors import AdminError
@@ -56,11 +56,12 @@ class Fullest(NamedTuple):
 
 
 class NearlyFull(NamedTuple):
-    """A directory that used at least NEARLY_FULL of a hard limit in the last survey."""
+    """An account that used at least NEARLY_FULL of a limit in the last survey."""
 
     ratio: float
     volume: int
-    ino: int
+    kind: int
+    number: int
 
 
 @dataclass(slots=True)
@@ -80,39 +81,23 @@ class FullQuotas:
                 self.more += 1
 
 
-def _ratio(*gauges: tuple[int, int]) -> float | None:
-    """Return the largest ratio of these (usage, limit) pairs, at most 1; None if no pair has a limit."""
-    return max([min(used / limit, 1.0) for used, limit in gauges if limit], default=None)
-
-
 def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
     """Return the share of its capacity that a volume uses without its trash, from 0 to 1.
 
     Return None if the volume has no capacity limit, no longer exists, or is damaged.
     """
     try:
-        volume_ledger = ledger(txn, volume)
-        if not (volume_ledger.settings.capacity_bytes or volume_ledger.settings.inodes_max):
-            return None
-        usage, settings = quotas.without_trash(txn, volume, volume_ledger)
+        settings = ledger(txn, volume).settings
+        return min(full_quotas.capacity(txn, volume).share, 1.0) if any(settings.capacity) else None
     except CorruptState:
         return None
-    return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
-def hard_ratio(account: AccountRecord) -> float:
-    """The share of its hard limits that an account uses, 0 to 1."""
-    if (limits := account.limits) is None:
-        return 0.0
-    return _ratio((account.bytes, limits.bytes), (account.files + account.dirs, limits.inodes_max)) or 0.0
-
-
-def _any_ratio(account: AccountRecord) -> float | None:
-    """The share of its limits that an account uses. A soft limit counts only if there is no hard one."""
-    if (limits := account.limits) is None:
+def _ratio(txn: ReadTxn, account: quota_accounts.OwnedAccount) -> float | None:
+    """The share of its limits that an account uses, 0 to 1, or None if it has none."""
+    if account.held.limits is None or not any(account.held.limits.quota):
         return None
-    inodes = (account.files + account.dirs, limits.inodes_max or limits.soft_inodes)
-    return _ratio((account.bytes, limits.bytes or limits.soft_bytes), inodes)
+    return min(quota_accounts.fullness(txn, account, 0).share, 1.0)  # the share does not depend on the time
 
 
 def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedAccount) -> bool:
@@ -120,19 +105,13 @@ def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedA
 
     Such a directory keeps its quota, but needs no warning, because nothing writes to it.
     """
-    if account.kind != QUOTA_DIRECTORY or (_any_ratio(account.held) or 0.0) < NEARLY_FULL:
+    if account.kind != QUOTA_DIRECTORY or (_ratio(txn, account) or 0.0) < NEARLY_FULL:
         return False
     try:
         *_, (top, top_account) = islice(quotas.above(txn, account.number), _LEVELS_MAX)
     except CorruptState:
         return True  # deleted since its page was read
     return not top_account.parent and top != volume.root
-
-
-def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.OwnedAccount]) -> None:
-    for kind, number, account in accounts:
-        if (ratio := _any_ratio(account)) is not None and (kind not in fullest or ratio > fullest[kind].ratio):
-            fullest[kind] = Fullest(ratio, kind, number)
 
 
 class LimitSurvey:
@@ -145,7 +124,7 @@ class LimitSurvey:
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
         self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
         self._full: FullQuotas | None = None  # of the last survey
-        self.nearly_full: Sequence[NearlyFull] = ()  # at most REPORTED_MAX, the fullest first
+        self.nearly_full: Sequence[NearlyFull] = ()  # at most REPORTED_MAX of each kind, the fullest first
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -158,7 +137,7 @@ class LimitSurvey:
         """Survey all accounts."""
         exceeded: dict[tuple[int, int, int], bytes] = {}
         fullest: dict[int, Sequence[Fullest]] = {}
-        nearly_full: list[NearlyFull] = []
+        nearly_full: defaultdict[int, list[NearlyFull]] = defaultdict(list)
         async for volume in paced(list(reads.volumes(self._txn))):
             if volume.destroyed:
                 continue
@@ -166,7 +145,8 @@ class LimitSurvey:
                 fullest[volume.id] = await self._survey_volume(volume, exceeded, nearly_full)
             except CorruptState as damage:
                 _log.error("the limits of a damaged volume cannot be surveyed", volume=volume.name, damage=str(damage))
-        self._exceeded, self._fullest, self.nearly_full = exceeded, fullest, sorted(nearly_full, reverse=True)
+        self._exceeded, self._fullest = exceeded, fullest
+        self.nearly_full = sorted(chain.from_iterable(nearly_full.values()), reverse=True)
         self._full = await self._find_full()
 
     async def full(self) -> FullQuotas:
@@ -192,20 +172,23 @@ class LimitSurvey:
         return full
 
     async def _survey_volume(
-        self, volume: Volume, exceeded: dict[tuple[int, int, int], bytes], nearly_full: list[NearlyFull]
+        self, volume: Volume, exceeded: dict[tuple[int, int, int], bytes], nearly_full: Mapping[int, list[NearlyFull]]
     ) -> list[Fullest]:
-        """Survey one volume, and log the accounts that are newly above a soft limit. `nearly_full` is a heap."""
+        """Survey one volume, and log the accounts that are newly above a soft limit. `nearly_full` has heaps by kind."""
         fullest: dict[int, Fullest] = {}
         changes = self._reservations.changes
         limited = limits_bytes = limits_owners = False
         async for page in quota_accounts.limited(self._txn, volume, everybody=True):
             limits = [account.held.limits for account in page if account.held.limits is not None]
-            live_accounts = [account async for account in paced(page) if not _is_false_alarm(self._txn, volume, account)]
-            _note_fullest(fullest, live_accounts)
-            for kind, number, usage in live_accounts:
-                if kind == QUOTA_DIRECTORY and (ratio := hard_ratio(usage)) >= NEARLY_FULL:
-                    push = heapq.heappush if len(nearly_full) < REPORTED_MAX else heapq.heappushpop
-                    push(nearly_full, NearlyFull(ratio, volume.id, number))
+            async for account in paced(page):
+                if (ratio := _ratio(self._txn, account)) is None or _is_false_alarm(self._txn, volume, account):
+                    continue
+                kind, number, _ = account
+                if kind not in fullest or ratio > fullest[kind].ratio:
+                    fullest[kind] = Fullest(ratio, kind, number)
+                if ratio >= NEARLY_FULL:
+                    push = heapq.heappush if len(nearly_full[kind]) < REPORTED_MAX else heapq.heappushpop
+                    push(nearly_full[kind], NearlyFull(ratio, volume.id, kind, number))
             limited = limited or bool(limits)
             limits_bytes = limits_bytes or any(limit.bytes or limit.soft_bytes for limit in limits)
             limits_owners = limits_owners or any(
@@ -233,6 +216,17 @@ class LimitSurvey:
             if not limited:
                 self._reservations.record_no_limits(volume.id)
         return list(fullest.values())
+
+    def now(self, surveyed: NearlyFull) -> Fullness | None:
+        """Judge a surveyed account again. Return None if it is no longer nearly full, is gone, or is damaged."""
+        try:
+            account = quota_accounts.account(
+                self._txn, reads.volume(self._txn, surveyed.volume), surveyed.kind, surveyed.number
+            )
+            fullness = quota_accounts.fullness(self._txn, account, self._time.steady_ns())
+        except FsError, AdminError, CorruptState:
+            return None
+        return fullness if fullness.share >= NEARLY_FULL else None
 
     def fullest(self, volume: int) -> Sequence[Fullest]:
         """The volume's fullest account of each kind that has limits, as of the last survey."""

@@ -19,6 +19,7 @@ from keelfs.core.codec import AccountRecord
 from keelfs.core.model import Limits, Volume
 from keelfs.core.space import budgets, quotas
 from keelfs.core.space.accounts import DEFAULT_ID
+from keelfs.core.space.fullness import Fullness
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
@@ -55,6 +56,12 @@ def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> OwnedAccoun
     return OwnedAccount(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
 
 
+def fullness(txn: ReadTxn, owned: OwnedAccount, now_ns: int) -> Fullness:
+    """Judge an account by all that counts against its limits. Raises CorruptState."""
+    held = quotas.with_orphans(txn, owned.number, owned.held) if owned.kind == ops.QUOTA_DIRECTORY else owned.held
+    return quotas.fullness(held, now_ns)
+
+
 def changed_limits(stored: AccountRecord, request: admin_pb2.SetQuotaRequest) -> Limits | None:
     """Return an account's limits, updated with the fields set in the request, or None if the request unsets them."""
     if request.unset:
@@ -87,7 +94,8 @@ def to_message(txn: ReadTxn, volume: Volume, owned: OwnedAccount, now_ns: int, p
         quota.trash_bytes_max, quota.trash_inodes_max = limits.budget
         if stored.since_ns:
             quota.soft_exceeded_since_ns = stored.since_ns
-            quota.grace_left_s = limits.grace_s - (now_ns - stored.since_ns) // _NS
+            left_s = limits.grace_s - (now_ns - stored.since_ns) // _NS
+            quota.grace_left_s = min(left_s, -1) if quotas.fullness(stored, now_ns).is_over else left_s
     return quota
 
 

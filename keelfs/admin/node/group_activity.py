@@ -115,9 +115,15 @@ def overview_of(replies: Mapping[int, pb.OverviewReply]) -> pb.OverviewReply:
         hot=sorted(hot, key=lambda entry: -entry.changes_per_s)[:_LISTED_MAX],
         growing=sorted(growing, key=lambda entry: (-entry.bytes_per_s, -entry.inodes_per_s))[:_LISTED_MAX],
         users=[pb.UserLoad(**load._asdict()) for load in busiest(map(load_of, users), _LISTED_MAX)],
-        hints=[hint for _, hint in sorted(ranked, key=lambda pair: pair[0])[: _LISTED_MAX - 1]],
+        hints=_listed(hint for _, hint in sorted(ranked, key=lambda pair: pair[0])),
         groups=chain.from_iterable(reply.groups for reply in overviews),
     )
+
+
+def _listed(hints: Iterable[pb.Hint]) -> list[pb.Hint]:
+    """Return the first hints, and all that are about a limit, which each leader has bounded already."""
+    places = iter(range(1, _LISTED_MAX))  # one is left for the hint to move a volume
+    return [hint for hint in hints if hint.cause in ("volume-nearly-full", "quota-nearly-full") or next(places, 0)]
 
 
 def _in_group(hint: pb.Hint, number: int) -> pb.Hint:

@@ -73,6 +73,25 @@ def at_mirror(mirror: MirrorStatusReply, in_pods: bool | None = None) -> Iterato
         )
 
 
+def lag_text(mirror: MirrorStatusReply) -> str:
+    entries = max(mirror.source_index - mirror.index, 0)
+    if mirror.source_index and not mirror.trouble:
+        return f"{entries} log entries, {mirror.lag_ms / 1000:g} s"
+    return f"unknown; {f'at least {entries} log entries, and ' if entries else ''}up to {mirror.lag_ms / 1000:.0f} s"
+
+
+def contact_text(mirror: MirrorStatusReply) -> str:
+    return f"{mirror.silent_ms / 1000:.1f} s ago" if mirror.source_index else "not yet"
+
+
+def coverage_text(mirror: MirrorStatusReply) -> str:
+    """Describe which data a mirror's own store has."""
+    if not mirror.data_index:
+        return "not all"
+    bound = "up to " if mirror.trouble else ""  # the source may have been idle
+    return f"all up to index {mirror.data_index}, {bound}{mirror.data_lag_ms / 1000:g} s behind"
+
+
 def pending_text(pending_bytes: int, *, is_known: bool) -> str:
     """Describe how much data a mirror has yet to copy."""
     if is_known:

@@ -164,14 +164,6 @@ def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
     return f"{'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
 
 
-def _lag_text(reply: changelog_pb2.MirrorStatusReply) -> str:
-    entries = max(reply.source_index - reply.index, 0)
-    lag = f"{entries} log entries, {reply.lag_ms / 1000:g} s"
-    if reply.source_index and not reply.trouble:
-        return lag
-    return f"unknown; {f'at least {entries} log entries, and ' if entries else ''}up to {reply.lag_ms / 1000:.0f} s"
-
-
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show how far a mirror is behind its source. For any other cluster, show which cluster owns the data."""
     from keelfs.admin.mirror import mirrored_groups
@@ -199,6 +191,8 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
 
 
 def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str, object]]) -> None:
+    from keelfs.admin.node.mirror_health import contact_text, lag_text
+
     if not reply.is_mirror:
         emit_fields(heading + _owner_fields(reply))
         return
@@ -207,8 +201,8 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
         fields.append(("through", f"{reply.through}, a mirror of it"))
     fields += [
         ("index", reply.index),
-        ("behind", _lag_text(reply)),
-        ("contact", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
+        ("behind", lag_text(reply)),
+        ("contact", contact_text(reply)),
         ("state", _state(reply)),
     ]
     if reply.store:
@@ -220,14 +214,10 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
 
 def _store_fields(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
     """The status of the mirror's own store."""
-    from keelfs.admin.node.mirror_health import pending_text
+    from keelfs.admin.node.mirror_health import coverage_text, pending_text
 
     yield "store", f"{reply.store}, for {', '.join(reply.only) or 'all volumes'}"
-    lag = f"{reply.data_lag_ms / 1000:g} s behind"
-    if reply.trouble:  # the source may have been idle
-        lag = f"up to {lag}"
-    coverage = f"all up to index {reply.data_index}, {lag}" if reply.data_index else "not all"
-    yield "data there", coverage
+    yield "data there", coverage_text(reply)
     yield "pending", pending_text(reply.pending_bytes, is_known=reply.pending_known)
     if reply.lost_blocks:
         yield "lost", f"{reply.lost_blocks} blocks are missing or damaged in the source's store, and missing here"

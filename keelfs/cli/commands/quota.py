@@ -5,32 +5,25 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from dataclasses import astuple, dataclass
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar
 
 import typer
 
+from keelfs.admin.volume import quota_view
+from keelfs.admin.volume.quota_view import DEFAULT_ACCOUNT, KINDS, fullness, grace_text, name_of
 from keelfs.base import pods
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
-from keelfs.base.quantity import parse_count, parse_large_size, parse_long_duration
-from keelfs.base.wording import age_text, size_text
+from keelfs.base.wording import size_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
-from keelfs.core.model import implied_inodes
-from keelfs.core.settings import user_snapshots
+from keelfs.core.space.fullness import Meter
 from keelfs.protos import admin_pb2, text_names
 from keelfs.rpc.mount_client import MountCalls, calls_for, location_for
-
-#: The uid or gid under which the default limits of users and groups are stored.
-DEFAULT_ACCOUNT: Final = 2**32 - 1
-KINDS: Final = ("directory", "user", "group")
-#: The headroom that a new exclusive lease needs. Copied from metaserver/lease/headroom.py, which is slow to import.
-LEASE_BYTES: Final = 128 << 20
-LEASE_INODES: Final = 24_576
 
 TargetArgument = Annotated[
     str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume[/path].")
@@ -95,51 +88,33 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "limits": fields_of(limits) if limits else None,
         "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH_FIELDS} if limits else None,
         "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT_FIELDS},
+        "inodes_max": fullness(quota).inodes.hard,
+        "state": fullness(quota).state,
         "inherited": quota.inherited,
         "soft_exceeded_since_ns": quota.soft_exceeded_since_ns or None,
         "grace_left_s": quota.grace_left_s if quota.soft_exceeded_since_ns else None,
     }
 
 
-def name_of(quota: admin_pb2.Quota) -> str:
-    """Return the account's display name: a path, a user or a group."""
-    if not quota.kind:
-        return os.fsdecode(text_names.read(quota, "path")) or f"inode {quota.number}"
-    kind, names = KINDS[quota.kind], USERS if quota.kind == admin_pb2.QUOTA_KIND_USER else GROUPS
-    return f"all {kind}s" if quota.number == DEFAULT_ACCOUNT else f"{kind} {names.name(quota.number)}"
-
-
-def grace_text(quota: admin_pb2.Quota) -> str:
-    """Return the remaining grace period as text, or an empty string if no soft limit is exceeded."""
-    if not quota.soft_exceeded_since_ns:
-        return ""
-    remaining_s = quota.grace_left_s
-    if remaining_s > 86400:
-        # Round to hours. Otherwise a week would show as 6 days after its first second.
-        remaining_s = round(remaining_s / 3600) * 3600
-    return age_text(remaining_s) if remaining_s > 0 else "over"
-
-
-def _percent(used: int, limit: int) -> str:
-    return f"{100 * used / limit:.0f}%" if limit else ""
+def _percent(meter: Meter) -> str:
+    return f"{meter.share:.0%}" if meter.limit else ""
 
 
 def _show(quotas: list[admin_pb2.Quota]) -> None:
     rows = []
     for quota in quotas:
-        limits, inodes = quota.limits, quota.files + quota.dirs
-        inodes_max = limits.inodes or implied_inodes(limits.bytes)
+        size, inodes, _ = fullness(quota)
         rows.append(
             (
                 name_of(quota) + (" (default)" if quota.inherited else ""),
                 size_text(quota.bytes_used),
-                size_text(limits.bytes) if limits.bytes else "-",
-                _percent(quota.bytes_used, limits.bytes),
-                size_text(limits.soft_bytes) if limits.soft_bytes else "-",
-                inodes,
-                inodes_max or "-",
-                _percent(inodes, inodes_max),
-                limits.soft_inodes or "-",
+                size_text(size.hard) if size.hard else "-",
+                _percent(size),
+                size_text(size.soft) if size.soft else "-",
+                quota.files + quota.dirs,
+                inodes.hard or "-",
+                _percent(inodes),
+                inodes.soft or "-",
                 grace_text(quota),
                 size_text(quota.trash_bytes_used) if quota.HasField("limits") else "-",
                 size_text(quota.trash_bytes_max) if quota.trash_bytes_max else "-",
@@ -187,20 +162,15 @@ def set_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Set or change the limits of a directory, user or group. Limits that are not named stay as they are."""
-    request = admin_pb2.SetQuotaRequest(account=_account(target, whose, admin_at))
+    account = _account(target, whose, admin_at)
     if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
         raise ClientError(
             "give a limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
             exit_code=ExitCode.USAGE,
         )
-    sizes = {"bytes": size, "soft_bytes": soft_size, "trash_bytes": trash_size}
-    counts = {"inodes": inodes, "soft_inodes": soft_inodes, "trash_inodes": trash_inodes}
-    for name, text in (sizes | counts).items():
-        if text:
-            setattr(request, name, parse_large_size(text) if name in sizes else parse_count(text))
-    if grace:
-        request.grace_s = min(int(parse_long_duration(grace)), 2**32 - 1)
-    _change(request, target, admin_at, as_json)
+    typed = {"bytes": size, "soft_bytes": soft_size, "trash_bytes": trash_size, "grace_s": grace}
+    typed |= {"inodes": inodes, "soft_inodes": soft_inodes, "trash_inodes": trash_inodes}
+    _change(quota_view.set_request(account, {name: text for name, text in typed.items() if text}), target, admin_at, as_json)
 
 
 def unset_quota(
@@ -224,30 +194,14 @@ def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_j
             if error.exit_code != ExitCode.DENIED:
                 raise
             raise ClientError(pods.with_expansion(str(error)), exit_code=error.exit_code, errno=error.errno) from error
-        if quota.kind and not request.unset and (count := user_snapshots(client.volume(quota.volume).settings_json)):
-            say(
-                f"note: this quota does not count snapshots, and each user may create {count}; "
-                "set quotas on directories too, or run `keelfs volume set URL --user-snapshots 0`"
-            )
+        if quota.kind and not request.unset and (note := quota_view.snapshots_note(client.volume(quota.volume).settings_json)):
+            say(f"note: {note}")
     if as_json:
         emit_json(describe(quota))
     else:
         _show([quota])
-        if not request.unset and (reason := _why_no_leases(quota)):
-            say(f"note: {reason}, so work on many small files is slower (docs/concepts/quotas.md)")
-
-
-def _why_no_leases(quota: admin_pb2.Quota) -> str:
-    """Return the reason why these limits prevent exclusive leases, or an empty string if they do not."""
-    limits = quota.limits
-    free_bytes = [limit - quota.bytes_used for limit in (limits.bytes, limits.soft_bytes) if limit]
-    free_inodes = [limit - quota.files - quota.dirs for limit in (limits.inodes, limits.soft_inodes) if limit]
-    if any(free < LEASE_BYTES for free in free_bytes) or any(free < LEASE_INODES for free in free_inodes):
-        subject = "owner" if quota.kind else "tree"
-        return (
-            f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this {subject} gets no exclusive leases"
-        )
-    return ""
+        if not request.unset and (note := quota_view.leases_note(quota)):
+            say(f"note: {note} (docs/concepts/quotas.md)")
 
 
 def get_quota(

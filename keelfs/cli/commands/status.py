@@ -16,6 +16,7 @@ from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.health import HealthVerdict, judge, summary
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import VolumeProtection
+from keelfs.admin.volume import quota_view
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -372,13 +373,13 @@ def _show_lists(reply: admin_pb2.StatusReply) -> None:
             ("above a soft limit", "volume", "used", "soft", "inodes", "isoft", "grace"),
             (
                 (
-                    quota.name_of(account),
+                    quota_view.name_of(account),
                     account.volume,
                     size_text(account.bytes_used),
                     size_text(account.limits.soft_bytes) if account.limits.soft_bytes else "-",
                     account.files + account.dirs,
                     account.limits.soft_inodes or "-",
-                    quota.grace_text(account),
+                    quota_view.grace_text(account),
                 )
                 for account in reply.soft_exceeded
             ),

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from keelfs.admin.volume import volume_view
 from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -29,7 +30,6 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, volume_of
 from keelfs.core.lifecycle.classes import StoreClasses
-from keelfs.core.model import implied_inodes
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.core.settings import prices_in
 from keelfs.objects.compression import Compression
@@ -82,10 +82,9 @@ def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> 
     if as_json:
         emit_json(facts)
         return
-    damage = facts.pop("quarantine")
-    facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage} failed); see: keelfs fsck --repair"
-    if owner := facts["settings"].pop("store_lost", ""):
-        facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
+    del facts["quarantine"]
+    facts["settings"].pop("store_lost", "")
+    facts["state"] = volume_view.why_read_only(volume) or "writable"
     sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}
     flat = {**{key: value for key, value in facts.items() if key != "settings"}, **facts["settings"]}
     flat = {
@@ -99,7 +98,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> 
         flat["prices"] = " ".join(f"{name}={price:g}" for name, price in flat["prices"].items())
     for field in flat.keys() & {"sources", "write_classes"}:
         flat[field] = " ".join(flat[field])
-    flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
+    flat["capacity_inodes"] = volume_view.capacity(volume).inodes.hard
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
     flat = {name: value for name, value in flat.items() if not only or name in only}
@@ -188,7 +187,7 @@ def _show_volumes(volumes: Sequence[admin_pb2.Volume]) -> None:
                 size_text(volume.bytes_used),
                 volume.inodes_used,
                 json.loads(volume.settings_json).get("store", ""),
-                "damaged, read-only" if volume.HasField("quarantine") else "",
+                volume_view.brief_state(volume),
             )
             for volume in volumes
         ),

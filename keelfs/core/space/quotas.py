@@ -20,13 +20,12 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
 from keelfs.core.inode.inode_flags import UNOWNED
 from keelfs.core.inode.usage import ledger, once
-from keelfs.core.model import Inode, Limits
+from keelfs.core.model import Inode, Limits, Usage
 from keelfs.core.space import budgets, removals, unnamed
 from keelfs.core.space.accounts import DEFAULT_ID, OwnerAccounts, reclaimable
+from keelfs.core.space.fullness import Fullness
 from keelfs.core.txn import ReadTxn
 
-#: Views and events report an account as nearly full once it uses this fraction of a hard limit.
-NEARLY_FULL: Final = 0.9
 _NS: Final = 1_000_000_000
 NOTHING: Final = codec.AccountRecord(0, 0, 0, 0, None, 0, False)
 
@@ -146,13 +145,23 @@ def headroom(account: AccountRecord, now_ns: int) -> Headroom:
     if limits is None:
         return Headroom(None, None)
     # A soft limit acts as a hard one once it has been exceeded for longer than the grace period. A limit of 0 means none.
-    grace_expired = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
+    grace_expired = _is_grace_over(account, now_ns)
     size = min(filter(None, (limits.bytes, limits.soft_bytes if grace_expired else 0)), default=None)
     inodes = min(filter(None, (limits.inodes_max, limits.soft_inodes if grace_expired else 0)), default=None)
     return Headroom(
         None if size is None else max(size - account.bytes, 0),
         None if inodes is None else max(inodes - account.files - account.dirs, 0),
     )
+
+
+def _is_grace_over(account: AccountRecord, now_ns: int) -> bool:
+    return bool(account.limits and account.since_ns and now_ns - account.since_ns > account.limits.grace_s * _NS)
+
+
+def fullness(account: AccountRecord, now_ns: int) -> Fullness:
+    """Judge an account at this time. That of a directory must come from `with_orphans`."""
+    used = Usage(account.bytes, account.files + account.dirs)
+    return Fullness.of(used, account.limits or Limits(), is_over=_is_grace_over(account, now_ns))
 
 
 def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:

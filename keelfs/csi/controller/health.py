@@ -13,10 +13,11 @@ import time
 from collections import defaultdict
 from typing import Final, NamedTuple
 
+from keelfs.admin.volume.quota_view import fullness
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.wording import size_text
-from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.core.space.fullness import NEARLY_FULL
 from keelfs.csi import secret
 from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestamp
 from keelfs.csi.controller.tree import admin_of
@@ -75,11 +76,9 @@ def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
     """Return the reason and the message for a claim's condition. Both are empty if the claim is healthy."""
     if quota is None:
         return "VolumeMissing", f"{path} was moved or removed, or has lost its quota; ask an administrator to restore it"
-    for used, limit, limit_text in (
-        (quota.bytes_used, quota.limits.bytes, size_text(quota.limits.bytes)),
-        (quota.files + quota.dirs, quota.limits.inodes, f"{quota.limits.inodes} inodes"),
-    ):
-        if 0 < NEARLY_FULL * limit <= used:
+    size, inodes, _ = fullness(quota)
+    for meter, limit_text in ((size, size_text(size.hard)), (inodes, f"{inodes.hard} inodes")):
+        if meter.hard and meter.share >= NEARLY_FULL:
             return "VolumeNearlyFull", f"{NEARLY_FULL:.0%} of {limit_text} is used; delete files, or request more storage"
     return "", ""
 

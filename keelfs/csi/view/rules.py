@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.core.space.quotas import NEARLY_FULL
+from keelfs.core.space.fullness import NEARLY_FULL
 from keelfs.csi.view.records import NOT_STARTED
 
 if TYPE_CHECKING:

@@ -30,6 +30,8 @@ QUOTA = {
     "limits": dict | None,
     "trash": dict | None,
     "kept": dict,
+    "inodes_max": int,
+    "state": str,
     "inherited": bool,
     "soft_exceeded_since_ns": int | None,
     "grace_left_s": int | None,

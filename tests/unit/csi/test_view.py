@@ -360,7 +360,8 @@ def test_dashboard_hints_name_kubernetes_claims_and_do_not_repeat_findings():
     ("figures", "expected"),
     [
         ({"bytes": 90 << 20, "bytes_max": 100 << 20}, ("bytes", False)),
-        ({"bytes": (100 << 20) - 4096, "bytes_max": 100 << 20}, ("bytes", True)),
+        ({"bytes": (100 << 20) - 4096, "bytes_max": 100 << 20}, ("bytes", False)),
+        ({"bytes": 100 << 20, "bytes_max": (100 << 20) + 4095}, ("bytes", True)),
         ({"bytes": 995 << 30, "bytes_max": 1000 << 30}, ("bytes", False)),
         ({"bytes": 95 << 20, "bytes_max": 100 << 20, "inodes": 10, "inodes_max": 10}, ("inodes", True)),
         ({"inodes": 999, "inodes_max": 1000}, ("inodes", False)),

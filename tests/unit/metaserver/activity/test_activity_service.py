@@ -11,11 +11,12 @@ import pytest
 from bench.sessions.reports import latency
 from keelfs import __version__
 from keelfs.admin.node import certificate_use
+from keelfs.admin.node.group_activity import overview_of
 from keelfs.core.access.grant import Role
 from keelfs.core.model import SessionRecord
 from keelfs.metaserver.activity import claims, history
 from keelfs.metaserver.activity.mount_reports import MountGauges, TallySummary
-from keelfs.metaserver.admin import hints
+from keelfs.metaserver.admin import activity_service, hints
 from keelfs.metaserver.background import limit_survey
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.serving import leader_activity, session_streams
@@ -190,8 +191,9 @@ async def test_operators_see_a_full_persistent_volume_with_advice_to_resize_it(t
             overview, redacted = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
             await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": claim}, inodes=100)
             after_raise = await admin.ok("Activity.NearlyFull")
-    (hint,) = hints_with_cause(overview, "quota-nearly-full")
-    assert (hint.text, hint.persistent_volume) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1")
+    hint, other = hints_with_cause(overview, "quota-nearly-full")
+    assert (hint.text, hint.persistent_volume, hint.is_full) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1", True)
+    assert (other.text, other.is_full) == (f"The directory with inode {plain} in volume vol uses 95% of its quota.", False)
     assert "storage request" in hint.advice
     assert {directory.ino: directory.persistent_volume for directory in overview.hot}.items() >= {
         inner: "pvc-1",
@@ -222,6 +224,26 @@ async def test_activity_reports_name_the_kubernetes_claim_of_hints_mounts_and_di
         == [directory.claim for directory in overview.hot if directory.claim]
         == [name] * is_valid
     )
+
+
+async def test_hints_name_every_nearly_full_quota_until_it_is_raised(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness, admin_connection(harness) as call:
+        await harness.make_volume("many")
+        peer, paths = await harness.peer(volume="many"), [b"/d%d" % number for number in range(activity_service.LISTED_MAX + 2)]
+        for path in paths:
+            await peer.create(b"file", ino := await mkdir(peer, path[1:]))
+            await call.ok("Admin.SetQuota", account={"volume": "many", "number": ino}, inodes=1)
+        await harness.server.leader_state.limit_survey.run_once()
+        overview = await call.ok("Activity.Overview")
+        for reply in (overview, overview_of({1: overview})):
+            assert {hint.path for hint in hints_with_cause(reply, "quota-nearly-full")} == set(paths)
+        await call.ok("Admin.SetQuota", account={"volume": "many", "raw_path": paths[0]}, inodes=2)
+        assert {hint.path for hint in hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")} == set(
+            paths[1:]
+        )
+        monkeypatch.setattr(activity_service, "FULL_NAMED_MAX", 2)
+        *named, rest = hints_with_cause(await call.ok("Activity.Overview"), "quota-nearly-full")
+        assert (len(named), rest.text) == (2, "The last survey found 20 more quotas nearly full.")
 
 
 async def test_a_removed_directory_is_no_longer_reported_as_nearly_full(tmp_path):
