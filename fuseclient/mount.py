@@ -20,7 +20,6 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from urllib.parse import unquote, urlsplit
 
 import uvloop
 
@@ -77,6 +76,7 @@ from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
 from keelfs.fuseclient.storing_status import StoringStatus, listing_of
 from keelfs.objects.durations import StoreMeter
+from keelfs.objects.store_urls import directory_of
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
@@ -495,7 +495,7 @@ def _warn_of_new_terms(meta: MetaClient) -> None:
 async def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
     """Refuse a mountpoint that would hide the volume's store or the cache: the mount would wait for itself forever."""
     stores = [url for url in (settings.store_url, settings.mirror_store, settings.previous_store) if url and is_local(url)]
-    local_paths = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
+    local_paths = [(str(directory_of(url)), "the volume's data") for url in stores]
     if config.has_cache(settings):
         local_paths += [(os.fspath(directory), "the block cache") for directory in config.cache.directories]
     if config.passthrough_bytes:

@@ -19,7 +19,6 @@ import ctypes
 import hashlib
 import os
 import re
-import shlex
 import socket
 import struct
 from collections.abc import Mapping
@@ -28,6 +27,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base import libc, pods
 from keelfs.base.directory_syncs import sync_directory
+from keelfs.base.printable import quoted
 
 FILE_NAME: Final = "copy-guard"
 
@@ -140,7 +140,7 @@ def refusal(directory: Path, remove: str = "", *, danger: str = _SERVER_DANGER) 
     `remove` is the command that deletes the guard file, if a plain `rm` cannot. `danger` is a sentence about what would go
     wrong.
     """
-    remove = remove or shlex.join(["rm", os.fspath(directory.absolute() / FILE_NAME)])
+    remove = remove or f"rm {quoted(directory.absolute() / FILE_NAME)}"
     return (
         f"{directory} is a copy of a data directory. {danger}. If it replaces the original, make sure that the original "
         f"never runs again, and then run: {remove}"

@@ -17,7 +17,6 @@ import errno
 import gc
 import os
 import random
-import shlex
 import signal
 import socket
 import sys
@@ -37,6 +36,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.events import wait_at_most
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.printable import quoted
 from keelfs.base.resolver import is_same_address, resolver
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import keys, machine, reads
@@ -107,11 +107,11 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             advice = pods.replace_node("it")
             return ServerError(f"this node must not continue: {error}; {advice}", ServerExitCode.CORRUPT)
         case StoreBusy():
-            advice = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
+            advice = f"stop it with: keelfs down {quoted(config.data_dir)}"
             return ServerError(f"a server runs there already: {error}; {advice}", ServerExitCode.DATA)
         case StoreError() | PermissionError() if os.strerror(errno.EACCES) in str(error):
             reason = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
-            chown = f"chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
+            chown = f"chown -R {os.geteuid()} {quoted(config.data_dir)}"
             advice = f"if root has left files there, run as root: {chown}"
             return ServerError(f"the data directory cannot be used: {reason}; {advice}", ServerExitCode.DATA)
         case StoreError() | Refused():

@@ -11,7 +11,6 @@ import contextlib
 import errno
 import os
 import re
-import shlex
 import shutil
 import socket
 import stat
@@ -24,6 +23,7 @@ from keelfs.base import libc
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
+from keelfs.base.printable import quoted
 from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 
 log = get_logger(__name__)
@@ -164,7 +164,7 @@ def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) 
     try:
         mode = os.stat(path).st_mode
     except FileNotFoundError:
-        raise MountError(f"{path} does not exist; create the directory first: mkdir -p {shlex.quote(path)}") from None
+        raise MountError(f"{path} does not exist; create the directory first: mkdir -p {quoted(path)}") from None
     except NotADirectoryError:
         raise MountError(f"{path}: a part of the path is not a directory") from None
     except PermissionError:
@@ -193,7 +193,7 @@ def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) 
 
 def _dead_mount(path: str, failure: OSError) -> MountError:
     if failure.errno in (errno.ENOTCONN, errno.ECONNABORTED):
-        return MountError(f"{path} holds a mount whose process has died; remove it with: fusermount3 -uz {shlex.quote(path)}")
+        return MountError(f"{path} holds a mount whose process has died; remove it with: fusermount3 -uz {quoted(path)}")
     return MountError(f"{path}: {failure.strerror}")
 
 
@@ -238,7 +238,7 @@ def remount(path: str, options: MountOptions) -> None:
     try:
         libc.call("mount", None, os.fsencode(path), None, _MS_REMOUNT | _flags(options), None)
     except OSError as error:
-        busy_hint = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
+        busy_hint = f"files are open for writing; end their programs (fuser -vm {quoted(path)})"
         raise MountError(f"cannot remount {path}: {busy_hint if error.errno == errno.EBUSY else error.strerror}") from error
 
 
@@ -366,8 +366,8 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
     except OSError as error:
         if error.errno == errno.EBUSY:
             raise MountError(
-                f"{path} is in use; end the programs that use it (fuser -vm {shlex.quote(path)}) and unmount what is "
-                f"mounted inside it (findmnt -R {shlex.quote(path)}), or detach it now with --lazy"
+                f"{path} is in use; end the programs that use it (fuser -vm {quoted(path)}) and unmount what is "
+                f"mounted inside it (findmnt -R {quoted(path)}), or detach it now with --lazy"
             ) from error
         raise MountError(f"cannot unmount {path}: {error.strerror}") from error
 

@@ -14,13 +14,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import sys
 import traceback
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from keelfs.base.printable import plain
+from keelfs.base.printable import plain, quoted
 from keelfs.base.proto_fields import is_repeated
 
 
@@ -48,7 +47,7 @@ def fail_by_bug(error: Exception) -> None:
 
 def command(*words: object) -> str:
     """Return the shell-quoted command line `keelfs WORDS`, for the user to run."""
-    return shlex.join(("keelfs", *map(str, words)))
+    return " ".join(map(quoted, ("keelfs", *words)))
 
 
 def say(message: str) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import stat
 import time
 from typing import TYPE_CHECKING, Final
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base import link_guard
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
+from keelfs.base.printable import quoted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,7 +45,7 @@ def preserving_owner(data: Path) -> Iterator[None]:
     if owner.st_uid == 0:
         yield
         return
-    advice = f"chown -R {owner.st_uid}:{owner.st_gid} {shlex.quote(os.fspath(data))}"
+    advice = f"chown -R {owner.st_uid}:{owner.st_gid} {quoted(data)}"
     preexisting = {path for path, _ in _owned_by_root(data)}  # root may have put secrets there
     since_s = time.time() - _MTIME_TOLERANCE_S
     if preexisting:

@@ -19,6 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.base.spelling import require_spelled_variables
+from keelfs.base.text_files import MalformedText, read_text
 from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
@@ -41,7 +42,7 @@ def config_file() -> Path | None:
     """Return the configuration file in effect, or None."""
     explicit_path = os.environ.get("KEELFS_CONFIG")
     if explicit_path:
-        return Path(explicit_path)
+        return Path(os.path.expanduser(explicit_path))
     for candidate in (user_home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
         if os.path.isfile(candidate):  # also False if the home directory is inaccessible
             return candidate
@@ -174,6 +175,8 @@ class Settings:
 
 
 DEFAULTS: Final = {field.name: field.default for field in fields(Settings)}
+_PATHS: Final = ("cache_dir", "tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "recovery_dir")
+_CHOICES: Final = ("consistency", "prefer_node", "squash", "driver", "default_durability", "log_level", "log_format")
 _SWITCH: Final = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True) | dict.fromkeys(
     ("0", "false", "f", "no", "n", "off"), False
 )
@@ -184,7 +187,7 @@ def read_settings() -> Settings:
     raw_settings: dict[str, tuple[object, object]] = {}  # (value, origin) by name
     require_spelled_variables(os.environ)
     if (path := config_file()) is not None:
-        raw_settings |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
+        raw_settings |= {name.lower().replace("-", "_"): (value, path) for name, value in _read_file(path).items()}
     raw_settings |= {name: (os.environ[variable], variable) for name in DEFAULTS if (variable := _variable(name)) in os.environ}
     raw_settings |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
     values = {name: _checked(name, *value_and_origin) for name, value_and_origin in raw_settings.items()}
@@ -211,9 +214,11 @@ def _read_file(path: Path) -> dict[str, Any]:
         reason = "is not a file" if path.exists() else "does not exist"
         raise ClientError(f"KEELFS_CONFIG names {path}, which {reason}", exit_code=ExitCode.USAGE)
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    except ValueError as error:  # TOMLDecodeError, UnicodeDecodeError
-        reason = f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes"
+        return tomllib.loads(read_text(path))
+    except MalformedText as error:
+        raise ClientError(f"cannot read {path}: {error.strerror}", exit_code=ExitCode.USAGE) from error
+    except tomllib.TOMLDecodeError as error:
+        reason = f'{path} is not valid TOML: {error}; write values in straight quotes, as in cache_size = "10GiB"'
         raise ClientError(reason, exit_code=ExitCode.USAGE) from error
 
 
@@ -223,11 +228,18 @@ def _checked(name: str, value: object, origin: object) -> Any:
     elif name not in DEFAULTS:
         reason = "there is no such setting; correct its name, or remove it"
     elif isinstance(DEFAULTS[name], bool):
-        if (switch := _SWITCH.get(str(value).lower())) is not None:
+        if (switch := _SWITCH.get(str(value).strip().lower())) is not None:
             return switch
         reason = "write true or false"
+    elif name in _PATHS and isinstance(value, str):
+        # No shell has seen a path in the file, or in a unit's variable. parse_directories expands each of the cache's.
+        if not value.startswith("$"):
+            return value if name == "cache_dir" else os.path.expanduser(value)
+        reason = "variables are not expanded here; write the whole path, or begin it with ~"
     elif isinstance(value, str):
-        return value
+        return value.strip().lower() if name in _CHOICES else value
+    elif type(value) is int:
+        return str(value)
     else:
         reason = "write the value in quotes"
     raise ClientError(f"the configuration is wrong ({origin}): {name}: {reason}", exit_code=ExitCode.USAGE)

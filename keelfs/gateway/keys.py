@@ -12,6 +12,9 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import open_fd
+from keelfs.base.printable import quoted
+from keelfs.base.text_files import read_text
 
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{3,128}")
@@ -40,16 +43,17 @@ class AccessKey:
         return (int(match[1]), int(match[2])) if match and max(map(int, match.groups())) <= _ID_MAX else None
 
 
+_FILE_BYTES_MAX: Final = 64 << 20
 _SETTINGS: Final = [key_field.name for key_field in fields(AccessKey)][1:]
 
 
 def read_keys(path: Path) -> dict[str, AccessKey]:
     """Read the file of access keys. Raises ClientError, whose message never contains a secret."""
     try:
-        with path.open("rb") as file:
-            if path.stat().st_mode & (stat.S_IRWXO | stat.S_IWGRP):
-                raise _key_file_error(path, f"other users may read or change it; run: chmod 600 {path}")
-            tables = tomllib.load(file)
+        with open_fd(path, os.O_RDONLY) as fd:
+            if os.fstat(fd).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
+                raise _key_file_error(path, f"other users may read or change it; run: chmod 600 {quoted(path)}")
+            tables = tomllib.loads(read_text(fd, _FILE_BYTES_MAX))
     except OSError as error:
         raise _key_file_error(path, f"{error.strerror}; docs/guides/gateway.md shows how to write it") from error
     except ValueError as error:

@@ -11,7 +11,6 @@ import hmac
 import os
 import re
 import resource
-import shlex
 import stat
 import subprocess
 from dataclasses import dataclass, field
@@ -20,12 +19,15 @@ from typing import Final
 from keelfs.base.credentials_file import current_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import open_fd
+from keelfs.base.printable import quoted
+from keelfs.base.text_files import read_text, text_of
 
 KEY_VARIABLE: Final = "KEELFS_KEY"
 COMMAND_S: Final = 30.0
 _TEXT_MAX: Final = 64 << 10
-_HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
-_BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
+_HEX: Final = re.compile(r"[0-9a-fA-F]{64}")
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/]{43}=")
 # Matches a key that was given as a file name. Base64 may be shorter than 43 here, because normalizing a path collapses "//".
 _ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")
 _PR_SET_DUMPABLE: Final = 4
@@ -71,19 +73,18 @@ class KeySource:
         """Read at least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
         if self.file:
             text = self._read_file()
-        elif self.command:
-            text = self._run_command()
-        else:
-            text = self.text
+        else:  # a command or a variable often passes on the contents of a file
+            text = text_of((self._run_command() if self.command else self.text)[:_TEXT_MAX], errors="replace")
         if self.is_variable:
-            text = current_credentials().get(KEY_VARIABLE, "").encode() or text
+            text = current_credentials().get(KEY_VARIABLE) or text
         keys = []
-        for number, line in enumerate(map(bytes.strip, text[:_TEXT_MAX].splitlines()), 1):
+        for number, whole_line in enumerate(text.splitlines(), 1):
+            line = whole_line.partition("#")[0].strip()
             if _HEX.fullmatch(line):
-                keys.append(bytes.fromhex(line.decode()))
+                keys.append(bytes.fromhex(line))
             elif _BASE64.fullmatch(line):
                 keys.append(base64.b64decode(line))
-            elif line and not line.startswith(b"#"):
+            elif line:
                 hint = "" if self.file or self.command else ". For the name of a file, use --key-file"
                 raise KeyUnusable(
                     f"line {number} of {self} is not a key; a key is 32 bytes, as 64 hex digits or in base64{hint}"
@@ -92,12 +93,12 @@ class KeySource:
             raise KeyUnusable(f"{self} holds no key; create one with `keelfs volume key create`")
         return keys
 
-    def _read_file(self) -> bytes:
+    def _read_file(self) -> str:
         try:
-            with open(self.file, "rb") as file:
-                if os.fstat(file.fileno()).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
-                    raise KeyUnusable(f"the key file {self} is open to other users; run: chmod 600 {shlex.quote(self.file)}")
-                return file.read(_TEXT_MAX)
+            with open_fd(self.file, os.O_RDONLY) as fd:
+                if os.fstat(fd).st_mode & (stat.S_IRWXO | stat.S_IWGRP):
+                    raise KeyUnusable(f"the key file {self} is open to other users; run: chmod 600 {quoted(self.file)}")
+                return read_text(fd, _TEXT_MAX)
         except OSError as error:
             if _ENDS_IN_KEY.search(os.fsencode(self.file)):  # keep the name out of the message, which is logged
                 raise KeyUnusable(

@@ -29,6 +29,7 @@ from typing import Final
 from keelfs.base import libc
 from keelfs.base.directory_syncs import DirectorySyncs, make_directory
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectMissing, ObjectStoreError, ObjectStoreFull, probe
+from keelfs.objects.store_urls import url_of
 
 _AncestorState = list[tuple[int, int]]  # the inode and ctime of each ancestor of a directory
 
@@ -65,7 +66,7 @@ class LocalDir:
 
     @property
     def url(self) -> str:
-        return f"file://{self._root}"
+        return url_of(self._root)
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         buffers = list(parts)

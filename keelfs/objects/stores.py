@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import urlsplit
 
 from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
 from keelfs.objects.object_store import StoreUrlError
+from keelfs.objects.store_urls import directory_of, url_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,19 +30,19 @@ def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore
         schemes = ", ".join(f"{kind}://" for kind in ("file", *CLOUDS))
         hint = f"this one starts with {parts.scheme or 'nothing'}"
         if url and not parts.scheme:
-            hint = f"for the directory {url}, write file://{quote(os.path.abspath(url))}"
+            hint = f"for the directory {url}, write {url_of(os.path.abspath(os.path.expanduser(url)))}"
         raise StoreUrlError(f"a store's URL starts with one of {schemes}; {hint}")
     if parts.netloc or parts.query or not parts.path.startswith("/"):
         raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")
     from keelfs.objects.local_dir import LocalDir
 
-    return LocalDir(Path(unquote(parts.path)), create=create)
+    return LocalDir(directory_of(url), create=create)
 
 
 def make_store(url: str) -> bool:
     """Create the directory or bucket at `url`. Returns whether it was missing. Raises ObjectStoreError."""
     if is_local(url):
-        path = unquote(urlsplit(url).path)
+        path = directory_of(url)
         is_missing = not os.path.lexists(path)
         open_store(url).close()
         return is_missing

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
 from keelfs.base.local_files import locked_directory
+from keelfs.base.printable import quoted
 from keelfs.tls import certificates
 from keelfs.tls.certificates import CA_NAME, CertificateError, common_name, load_ca, load_certificates, write_file
 
@@ -60,7 +61,9 @@ def reissue(directory: Path, *, days: int = certificates.LEAF_DAYS) -> list[Path
             os.replace(directory / _NEW_KEY, directory / f"{CA_NAME}.key")
             os.fsync(directory_fd)
         if old is None or old == load_ca(directory)[0]:
-            raise CertificateError(f"{directory}: there is no new CA; begin with: keelfs cluster certs add-ca {directory}")
+            raise CertificateError(
+                f"{directory}: there is no new CA; begin with: keelfs cluster certs add-ca {quoted(directory)}"
+            )
         return [certificates.renew(path, days=days) for path in _issued(directory, old)]
 
 
@@ -71,7 +74,7 @@ def drop_ca(directory: Path) -> str | None:
         if old is not None:
             if old == signer or _issued(directory, old):
                 raise CertificateError(
-                    f"{directory}: the old CA is still in use; first run: keelfs cluster certs reissue {directory}"
+                    f"{directory}: the old CA is still in use; first run: keelfs cluster certs reissue {quoted(directory)}"
                 )
             _write(directory / _TRUSTED, [ca for ca in load_certificates(directory / _TRUSTED) if ca != old])
         (directory / _OLD).unlink(missing_ok=True)

@@ -36,6 +36,8 @@ from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.local_files import drafting
 from keelfs.base.names import NAME
+from keelfs.base.printable import quoted
+from keelfs.base.text_files import read_text
 
 CA_NAME: Final = "ca"
 CA_DAYS: Final = 3652
@@ -391,12 +393,9 @@ def issued_by(certificate: x509.Certificate, issuers: Iterable[x509.Certificate]
 
 
 def read_file(path: Path) -> bytes:
-    """A file's bytes, at most 256 KiB. Raises CertificateError that names the path."""
-    with failing_as(f"{path}", CertificateError), path.open("rb") as file:
-        data = file.read(FILE_BYTES_MAX + 1)
-    if len(data) > FILE_BYTES_MAX:
-        raise CertificateError(f"{path}: larger than {FILE_BYTES_MAX} bytes, so it is not a certificate or key")
-    return data
+    """The text of a PEM file, at most 256 KiB. Raises CertificateError that names the path."""
+    with failing_as(f"{path}", CertificateError):
+        return read_text(path, FILE_BYTES_MAX).encode()
 
 
 def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
@@ -405,11 +404,11 @@ def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
     if not path.exists() and key_path.exists():
         raise CertificateError(f"{path} is missing beside the CA's key; copy it from any node or client")
     if not path.exists():
-        raise CertificateError(f"{path}: there is no CA; make one with: keelfs cluster certs init {directory}")
+        raise CertificateError(f"{path}: there is no CA; make one with: keelfs cluster certs init {quoted(directory)}")
     if not key_path.exists():
         raise CertificateError(
             f"{key_path}: the CA's key is not here; run this command in the directory where it is kept. If it is lost, replace "
-            f"the CA with: keelfs cluster certs add-ca --key-lost {directory}"
+            f"the CA with: keelfs cluster certs add-ca --key-lost {quoted(directory)}"
         )
     key = load_key(key_path)
     certificate = certificate_of(key, path)

@@ -23,6 +23,7 @@ from keelfs.objects.cloud.azure import require_unaltered_prefix
 from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import ObjectStoreError, store_errors
+from keelfs.objects.store_urls import require_whole
 from keelfs.transfer.exporting import Export
 from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
@@ -38,6 +39,7 @@ def run(options: TransferOptions, report: TransferReport) -> None:
     if options.bucket.partition("://")[0] not in CLOUDS:
         advice = "check the order of the arguments. To copy local files, use a mount or fsspec's put and get"
         raise ClientError(f"the bucket must be an s3://, gs:// or az:// URL; {advice}", exit_code=ExitCode.USAGE)
+    require_whole(options.bucket)
     with store_errors("the bucket does not work"):
         require_unaltered_prefix(place := BucketUrl.of(options.bucket))
         bucket = ForeignBucket(place, profile=options.profile)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
+from keelfs.base.printable import quoted
 from keelfs.base.wording import counted, size_text
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.space.fullness import NEARLY_FULL, Fullness
@@ -356,7 +357,9 @@ def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark
         advice = "Delete files, or raise its storage request with `kubectl -n {} edit pvc {}`.".format(*claim.split("/"))
     elif persistent_volume:
         text = f"The PersistentVolume {persistent_volume} is {ratio:.0%} full."
-        advice = f"Delete files, or raise the storage request of the claim that `kubectl get pv {persistent_volume}` names."
+        advice = (
+            f"Delete files, or raise the storage request of the claim that `kubectl get pv {quoted(persistent_volume)}` names."
+        )
     return Hint(
         cause="quota-nearly-full", text=text, advice=advice, volume=volume, path=path, persistent_volume=persistent_volume
     )

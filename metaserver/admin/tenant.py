@@ -10,6 +10,7 @@ import errno
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from keelfs.base.printable import quoted
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, components
 from keelfs.core.context import gone
@@ -223,7 +224,7 @@ class Tenant:
         if not matching and self.is_session:  # `keelfs grant show` would not show what limits a token or a mount
             raise Denied(f"{'this token' if self.wider else self.name} has no grant {purpose}; name a path in its directory")
         if not matching:
-            raise Denied(f"{self.name} has no grant {purpose}; `keelfs grant show {self.name}` lists its grants")
+            raise Denied(f"{self.name} has no grant {purpose}; `keelfs grant show {quoted(self.name)}` lists its grants")
         return replace(self, grants=matching)
 
 

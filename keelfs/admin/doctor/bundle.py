@@ -36,11 +36,12 @@ from keelfs.admin.doctor.probes.mount import served_at
 from keelfs.admin.doctor.redaction import REDACTED, Redactor, secrets_in
 from keelfs.admin.doctor.scope import DoctorScope
 from keelfs.admin.node import node_settings
-from keelfs.base.credentials_file import CREDENTIALS_VARIABLE
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, parse_variables
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.base.process_ids import proc_path
+from keelfs.base.text_files import read_text
 from keelfs.config.mounted import log_path
 from keelfs.config.settings import settings
 from keelfs.config.user_home import user_home
@@ -138,8 +139,10 @@ def _external_secrets(pids: list[int]) -> set[str]:
     bucket_key_files = [path for folder in KEYS_FOLDERS for path in glob.glob(f"{os.path.expanduser(folder)}/*.env")]
     credential_files = [os.environ.get(variable) or user_home() / ".aws" / name for variable, name in defaults]
     for path in (*credential_files, *bucket_key_files):
-        with contextlib.suppress(OSError), open(path, "rb") as file:
-            lines += os.fsdecode(file.read(_AWS_FILE_BYTES_MAX)).splitlines()
+        with contextlib.suppress(OSError):
+            text = read_text(path, _AWS_FILE_BYTES_MAX, errors="surrogateescape")
+            lines += text.splitlines()  # AWS's own files, and those that the parser refuses
+            lines += map("=".join, parse_variables(text).items())
     return secrets_in(line.partition("=")[::2] for line in lines)
 
 

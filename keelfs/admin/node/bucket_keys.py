@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache, cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Final
-from urllib.parse import unquote, urlencode, urlsplit
+from urllib.parse import urlencode
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ARCHIVED_ERRNO
@@ -49,6 +49,7 @@ from keelfs.objects.object_store import (
     is_full,
 )
 from keelfs.objects.slices import SliceExtent
+from keelfs.objects.store_urls import directory_of
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
@@ -374,7 +375,7 @@ class _Volume:
         if not is_local(url := self._settings.store_url):
             return False
         with _as_fs_error():
-            usage = await in_daemon_thread(partial(shutil.disk_usage, unquote(urlsplit(url).path)))
+            usage = await in_daemon_thread(partial(shutil.disk_usage, directory_of(url)))
         return usage.free < self._settings.block_bytes < usage.total  # some file systems report no sizes
 
     async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
+from keelfs.base.printable import quoted
 from keelfs.base.wording import counted, size_text
 from keelfs.protos import admin_pb2
 
@@ -28,7 +29,7 @@ def _warning(full: admin_pb2.FullQuota) -> Problem:
         remedy = "raise the limit with `keelfs quota set`"
     if full.claim:
         namespace, _, claim = full.claim.partition("/")
-        name, remedy = f"the claim {full.claim}", f"expand it with `kubectl -n {namespace} edit pvc {claim}`"
+        name, remedy = f"the claim {full.claim}", f"expand it with `kubectl -n {quoted(namespace)} edit pvc {quoted(claim)}`"
     elif full.persistent_volume:
         name, remedy = f"the PersistentVolume {full.persistent_volume}", "expand its claim"
     usage = f"{full.used} of {full.limit} inodes" if full.of_inodes else f"{size_text(full.used)} of {size_text(full.limit)}"

@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import errno
 import os
-import shlex
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +25,7 @@ from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.printable import quoted
 from keelfs.core import machine
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, SkipNumbers
@@ -78,7 +78,7 @@ def how_to_start(directory: Path) -> str:
     path = directory.absolute()
     if path.parent != _UNIT_DIRECTORY or not is_node(path):
         return by_hand
-    return f"systemctl enable --now keelfs-meta@{shlex.quote(path.name)} (or by hand: {by_hand})"
+    return f"systemctl enable --now keelfs-meta@{quoted(path.name)} (or by hand: {by_hand})"
 
 
 def _is_new(directory: Path) -> bool:

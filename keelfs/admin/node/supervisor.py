@@ -38,6 +38,7 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
 from keelfs.core.numbers import GROUPS_MAX
+from keelfs.objects.store_urls import url_of
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos.referral import PORTS
 from keelfs.rpc.admin_client import AdminClient, admin
@@ -162,7 +163,7 @@ class Supervisor:
         if not store_url:
             objects = self.plan.directory / "objects"
             make_directory(objects)
-            store_url = f"file://{objects}"
+            store_url = url_of(objects)
         set_up_volume(client, VOLUME, former, {"store": store_url, "trash_days": TRASH_DAYS, **settings}, self._remark)
         if former is not None and settings:
             client.set_volume(VOLUME, json.dumps(settings))

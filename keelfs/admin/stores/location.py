@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mount_holding
+from keelfs.objects.store_urls import directory_of, require_whole
 from keelfs.objects.stores import is_local
 
 _PROTECTIVE: Final = ("endpoint", "sse", "kms_key", "encryption_scope")
@@ -17,6 +18,7 @@ _PROTECTIVE: Final = ("endpoint", "sse", "kms_key", "encryption_scope")
 
 def require_usable(store: str) -> None:
     """Check the URL that a user gives for a new store. Raises ClientError."""
+    require_whole(store)
     # An unset shell variable must not switch encryption off, or send the data to another provider.
     options = parse_qsl(urlsplit(store).query, keep_blank_values=True)
     if empty := [name for name, value in options if not value and name in _PROTECTIVE]:
@@ -30,7 +32,7 @@ def _require_no_mount(store: str) -> None:
     two volumes that store each other's data. Raises ClientError."""
     if not is_local(store):
         return
-    path = Path(os.path.realpath(unquote(urlsplit(store).path)))
+    path = Path(os.path.realpath(directory_of(store)))
     mount = mount_holding(path)
     if mount is not None and mount.fstype == FS_TYPE:
         raise ClientError(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.base.console import emit_json, emit_table, say
+from keelfs.base.printable import quoted
 
 if TYPE_CHECKING:
     from keelfs.tls.certificates import Description
@@ -106,7 +107,7 @@ def add_ca(
     name = ca_rotation.add_ca(directory, days=days, is_key_lost=key_lost)
     say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
     say("next: copy ca.crt to every node, mirror and client; 'keelfs status' shows which nodes trust the new CA")
-    say(f"then run: keelfs cluster certs reissue {directory}")
+    say(f"then run: keelfs cluster certs reissue {quoted(directory)}")
 
 
 def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
@@ -116,7 +117,7 @@ def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
     for path in ca_rotation.reissue(directory, days=days):
         say(f"renewed {path} and {path.with_suffix('.key').name}")
     say("next: copy each NAME.crt and NAME.key to its node or client, and create new tokens")
-    say(f"when 'keelfs status' shows that nothing uses the old CA, run: keelfs cluster certs drop-ca {directory}")
+    say(f"when 'keelfs status' shows that nothing uses the old CA, run: keelfs cluster certs drop-ca {quoted(directory)}")
 
 
 def drop_ca(directory: CaArgument) -> None:

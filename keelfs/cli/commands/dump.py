@@ -23,6 +23,7 @@ from keelfs.cli.commands.loaded_data import report_detached, require_data, warn_
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
+from keelfs.objects.store_urls import require_whole
 from keelfs.rpc.admin_client import cluster_client
 
 
@@ -149,6 +150,7 @@ def load(
     from keelfs.admin.dump.volume_load import load as load_volume
     from keelfs.cli.commands.volume import describe
 
+    require_whole(store)
     name = VolumeUrl.parse(url).volume
     size = os.path.getsize(file) if os.path.isfile(file) else 0
     with (

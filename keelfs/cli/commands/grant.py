@@ -45,7 +45,9 @@ AllVolumesOption = Annotated[bool, typer.Option("--all-volumes", help="The mount
 def add(
     name: NameArgument,
     target: TargetArgument = "",
-    role: Annotated[Role, typer.Option(help="All roles but mount apply to the whole cluster.")] = Role.MOUNT,
+    role: Annotated[
+        Role, typer.Option(case_sensitive=False, help="All roles but mount apply to the whole cluster.")
+    ] = Role.MOUNT,
     *,
     terms: Group[TermOptions],
     quotas: Annotated[bool, typer.Option("--quotas", help="May set quotas and policies below its directory.")] = False,
@@ -144,7 +146,7 @@ def _lacking(reply: admin_pb2.ListGrantsReply) -> dict[Grant, str]:
 def revoke(
     name: NameArgument,
     target: TargetArgument = "",
-    role: Annotated[Role | None, typer.Option(help="Revoke only this role.")] = None,
+    role: Annotated[Role | None, typer.Option(case_sensitive=False, help="Revoke only this role.")] = None,
     all_volumes: AllVolumesOption = False,
     force: Annotated[bool, typer.Option("--force", help="Revoke even the last administrator.")] = False,
     admin_at: AdminOption = "",

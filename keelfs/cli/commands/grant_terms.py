@@ -20,7 +20,7 @@ class TermOptions:
 
     heading: ClassVar[str] = "Access"
 
-    mode: Annotated[Mode, typer.Option("--mode", help="What may be done with files.")] = Mode.READ_WRITE
+    mode: Annotated[Mode, typer.Option("--mode", case_sensitive=False, help="What may be done with files.")] = Mode.READ_WRITE
     users: Annotated[
         str, typer.Option("--users", metavar="UID,...", help="Users the client may act as; needs --groups. Default: any.")
     ] = ""

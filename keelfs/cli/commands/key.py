@@ -15,6 +15,7 @@ from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import create_private, drafting
+from keelfs.base.text_files import read_text
 from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.cli.commands.volume import UrlArgument
 from keelfs.client.volume_url import VolumeUrl
@@ -38,7 +39,7 @@ def create(
         if add:
             KeySource(os.fspath(path)).read()
             with drafting(path) as draft:
-                draft.write(line + path.read_bytes())
+                draft.write(line + read_text(path).encode())
                 old_stat = path.stat()
                 os.fchown(draft.fileno(), old_stat.st_uid, old_stat.st_gid)
                 os.fchmod(draft.fileno(), old_stat.st_mode)

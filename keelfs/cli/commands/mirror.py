@@ -29,6 +29,7 @@ from keelfs.cli.commands.unprotected_data import warn_of_sources
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
 from keelfs.metaserver.mirror.site_loss import awaited_advice, awaited_text
+from keelfs.objects.store_urls import require_whole
 from keelfs.protos import changelog_pb2
 from keelfs.rpc.admin_client import cluster_client
 
@@ -103,6 +104,7 @@ def create(
     node = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
     source_addresses = source_admin or ("" if source else _source_of(data))
     with client_for_node(node, source, source_addresses) as client:
+        require_whole(store)
         own_store = mirroring.OwnStore(store, mirror_store.resolve_selections(client, only or ()), adopt) if store else None
         arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store)
         outcome = mirroring.renew(*arguments) if replace else mirroring.create(*arguments)
@@ -236,7 +238,8 @@ def set_store(
     from keelfs.admin.mirror import mirrored_groups
 
     with cluster_client(server, admin_at) as client:
-        mirrored_groups.set_store(client, "" if store == "none" else store, only or (), adopt=adopt)
+        require_whole(store)
+        mirrored_groups.set_store(client, "" if store.lower() == "none" else store, only or (), adopt=adopt)
         warn_of_sources(client)
     say(
         "data is read from the source's store"

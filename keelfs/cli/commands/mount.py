@@ -115,7 +115,7 @@ class UserOptions:
         """Validate the options, and return the squash settings. Raises ClientError."""
         from keelfs.client.squash import WHO, Squash
 
-        squashed_users = self.squash or settings().squash
+        squashed_users = self.squash.lower() or settings().squash
         if squashed_users not in WHO:
             raise ClientError(f"--squash {squashed_users!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
         return Squash(squashed_users, self.anon_uid, self.anon_gid)
@@ -223,11 +223,11 @@ def mount(
             direct_read_bytes=parse_large_size(reads.direct_reads),
             attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(reads.entry_cache or defaults.entry_cache),
-            consistency=reads.consistency or defaults.consistency,
-            node=reads.prefer_node or defaults.prefer_node,
+            consistency=reads.consistency.lower() or defaults.consistency,
+            node=reads.prefer_node.lower() or defaults.prefer_node,
             squash=users.parsed(),
             takes_commands=not users.no_user_commands,
-            driver=driver or defaults.driver,
+            driver=driver.lower() or defaults.driver,
             access=replace(defaults.access(parsed.addresses), note=node_note(mountpoint, parsed)),
             keys=defaults.key_source(),
             status_socket=socket_path(mountpoint),

@@ -151,7 +151,9 @@ def policy_text(words: list[str]) -> str:
     def with_numeric_id(match: re.Match[str]) -> str:
         return f"{match[1]}={(USERS if match[1] == 'user' else GROUPS).number(match[2])}"
 
-    text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", " ".join(words))
+    # Keywords may have any letter case. Their values, such as patterns and storage classes, keep theirs.
+    text = re.sub(r"(?<![^\s;])[A-Za-z]+", lambda keyword: keyword[0].lower(), " ".join(words))
+    text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", text)
     text = re.sub(r"(?<=\s)(unused|unmodified|larger|smaller)=([^\s;]+)", _stored_amount, text)
     try:
         policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", with_numeric_id, text))

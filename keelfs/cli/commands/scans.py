@@ -158,7 +158,12 @@ def usage(
     target: _Directory,
     by: Annotated[
         UsageBy | None,
-        typer.Option(metavar="WORD", help="A row for each user, group, directory, age or class.", show_default="user"),
+        typer.Option(
+            metavar="WORD",
+            case_sensitive=False,
+            help="A row for each user, group, directory, age or class.",
+            show_default="user",
+        ),
     ] = None,
     bucket: Annotated[
         bool, typer.Option("--bucket", help="Explain a whole volume's objects, with the trash, snapshots and backups.")

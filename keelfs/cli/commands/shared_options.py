@@ -65,4 +65,6 @@ class LogOptions:
 
     def configure(self, **fields: object) -> None:
         """Set up logging, with `fields` added to every record. Raises ClientError."""
-        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, **fields)
+        configure_logs(
+            self.log_level.lower() or settings().log_level, self.log_format.lower() or settings().log_format, **fields
+        )

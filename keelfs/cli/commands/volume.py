@@ -33,6 +33,7 @@ from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.core.settings import prices_in
 from keelfs.objects.compression import Compression
+from keelfs.objects.store_urls import require_whole
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos.object_names import split_prefix
@@ -42,7 +43,9 @@ from keelfs.rpc.admin_client import AdminClient, admin, cluster_client
 _LIMITS, _LAYOUT = "Limits", "Layout (cannot be changed later)"
 
 AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
-CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, if that makes them smaller.")]
+CompressionOption = Annotated[
+    Compression | None, typer.Option(case_sensitive=False, help="Compress new objects, if that makes them smaller.")
+]
 _TRASH_HELP = "Keep removed files in .trash for this many days; 0 = no trash."
 TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)]
 TargetArgument = Annotated[str, typer.Argument(metavar="URL|PATH", help="keel://host[:port]/volume, or a path on a mount.")]
@@ -121,8 +124,8 @@ def format_volume(
     ] = "4KiB",
     capacity: Annotated[str, typer.Option(help="Maximum total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "0",
     inodes: Annotated[
-        int, typer.Option(min=0, help="Maximum number of inodes; 0 = derived from the capacity.", rich_help_panel=_LIMITS)
-    ] = 0,
+        str, typer.Option(help="Maximum number of inodes; 0 = derived from the capacity.", rich_help_panel=_LIMITS)
+    ] = "",
     acl: AclOption = True,
     trash_days: TrashOption = 1,
     durability: DurabilityOption = None,
@@ -143,7 +146,7 @@ def format_volume(
         "block_bytes": parse_size(block_size),
         "inline_bytes": parse_size(inline),
         "capacity_bytes": parse_large_size(capacity),
-        "capacity_inodes": inodes,
+        "capacity_inodes": parse_count(inodes or "0"),
         "acl": acl,
         "trash_days": trash_days,
         "durability": durability,
@@ -327,6 +330,8 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
         bucket = BucketUrl.of(url)
         return bucket.name(bucket.prefix)
 
+    for url in added:
+        require_whole(url)
     with store_errors("the source is invalid"):
         urls = {source_key(url): url for url in VolumeSettings.parse(volume.settings_json).sources}
         for url in removed:

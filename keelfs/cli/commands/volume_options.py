@@ -9,8 +9,10 @@ import typer
 from keelfs.objects.volume_settings import DataAccess, Durability
 
 DataAccessOption = Annotated[
-    DataAccess | None, typer.Option(help="How mounts reach a bucket: with their own keys, or with URLs from the server.")
+    DataAccess | None,
+    typer.Option(case_sensitive=False, help="How mounts reach a bucket: with their own keys, or with URLs from the server."),
 ]
 DurabilityOption = Annotated[
-    Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
+    Durability | None,
+    typer.Option(case_sensitive=False, help="Impose this mount option on all mounts; async = each mount chooses."),
 ]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
@@ -17,6 +17,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.part import Part
 from keelfs.base.terminal import err, rate_progress
+from keelfs.base.text_files import read_text
 from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.client.warmup.requests import CacheAction
@@ -28,6 +29,8 @@ _NO_COPY: Final = (
     "warning: some files have no copy, so programs read them through the mount. A file gets none if the volume is encrypted, "
     "or if --passthrough is too small. For other reasons, see the mount's log"
 )
+
+_LIST_BYTES_MAX: Final = 1 << 30
 
 
 def warmup(
@@ -81,10 +84,15 @@ def _read_paths(name: str) -> list[str]:
     if not name:
         return []
     try:
-        text = sys.stdin.buffer.read() if name == "-" else Path(name).read_bytes()
+        text = read_text(sys.stdin.fileno() if name == "-" else name, _LIST_BYTES_MAX, errors="surrogateescape")
     except OSError as error:
         raise ClientError(f"cannot read {name}: {error.strerror}", exit_code=ExitCode.USAGE) from error
-    return [os.fsdecode(path) for path in (text.split(b"\0") if b"\0" in text else text.splitlines()) if path]
+    paths = [path for path in re.split("\0" if "\0" in text else "[\r\n]", text) if path]
+    # The name of a file need not be UTF-8, so the list need not decode if its files exist.
+    if wrong := next((path for path in paths if re.search("[\udc80-\udcff]", path) and not os.path.lexists(path)), None):
+        reason = f"{name} lists {wrong}, which is neither a file nor UTF-8 text; save the list as UTF-8, not as UTF-16"
+        raise ClientError(reason, exit_code=ExitCode.USAGE)
+    return paths
 
 
 def _run(files: list[WarmupFile], action: CacheAction, jobs: int, report: WarmupReport) -> None:

@@ -38,7 +38,7 @@ def parse_directories(text: str) -> tuple[Path, ...]:
         raise ClientError(f"the list of cache directories {text!r} has an empty entry", exit_code=ExitCode.USAGE)
     if any(",/" in name and not os.path.isdir(name) for name in names):
         raise ClientError(f"cache_dir: separate the directories in {text!r} with colons, not commas", exit_code=ExitCode.USAGE)
-    return tuple(dict.fromkeys(Path(name).absolute() for name in names))
+    return tuple(dict.fromkeys(Path(os.path.expanduser(name)).absolute() for name in names))
 
 
 def parse_free_share(text: str) -> float:

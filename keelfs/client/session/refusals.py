@@ -6,6 +6,7 @@ import errno
 from typing import Final
 
 from keelfs.base.errors import ClientError
+from keelfs.base.printable import quoted
 from keelfs.client.session.meta_stream import StreamEnd
 from keelfs.client.volume_url import VolumeUrl
 
@@ -40,5 +41,5 @@ def refusal(url: VolumeUrl, end: StreamEnd, reason: str, *, has_credentials: boo
         message += " Check the path and the snapshot's name; `keelfs snapshot list` shows the snapshots of a directory."
         message += " The snapshots of backups cannot be mounted; restore the backup instead."
     elif end is not StreamEnd.DENIED or has_credentials:  # without credentials, there are none to check
-        message += " " + _ADVICE.get(end, _ADVICE[StreamEnd.LOST]).format(url=url)
+        message += " " + _ADVICE.get(end, _ADVICE[StreamEnd.LOST]).format(url=quoted(url))
     return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1), errno=_ERRNO.get(end, 0))

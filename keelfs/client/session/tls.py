@@ -21,6 +21,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
+from keelfs.base.text_files import read_text
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import Address
 
@@ -74,7 +75,7 @@ class ClientTlsFiles:
         now = now or datetime.datetime.now(datetime.UTC)
         for path, description in ((self.cert, "this client's certificate"), (self.ca, "the cluster's authority")):
             try:
-                certificates = x509.load_pem_x509_certificates(path.read_bytes()) if path is not None else []
+                certificates = x509.load_pem_x509_certificates(read_text(path).encode()) if path is not None else []
             except OSError, ValueError:
                 continue
             if certificates and all(certificate.not_valid_after_utc < now for certificate in certificates):
@@ -172,7 +173,7 @@ def _context(files: ClientTlsFiles) -> ssl.SSLContext:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return read_text(path).encode()
     except PermissionError:
         message = f"no permission to read {path}: run this as root, or name your own files (--tls-ca, --tls-cert, --tls-key)"
         raise ClientError(message, exit_code=ExitCode.USAGE) from None

@@ -11,11 +11,12 @@ from keelfs.base.credentials_file import current_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.text_files import read_text, text_of
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 
 TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
 
-_FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
+_FORM: Final = re.compile(r"[\w-]+\.[\w-]+\.[\w-]+", re.ASCII)
 _SIGNATURE_CHARS: Final = 86  # of ES256, in base64
 _JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
 
@@ -65,8 +66,7 @@ def read_token(source: Path | int) -> str:
     """Read a token from a path or a file descriptor. Raises ClientError."""
     origin = f"descriptor {source}" if isinstance(source, int) else str(source)
     try:
-        with open(source, "rb", closefd=not isinstance(source, int)) as file:
-            return token_in(file.read(2 * TOKEN_BYTES_MAX), origin)
+        return token_in(read_text(source).encode(), origin)
     except OSError as error:
         raise ClientError(f"cannot read the token from {origin}: {error.strerror}", exit_code=ExitCode.USAGE) from None
 
@@ -76,7 +76,7 @@ def token_in(data: bytes, origin: str) -> str:
 
     The syntax is checked so that the contents of a wrong file, such as a private key, are never sent.
     """
-    token = data.strip()
+    token = text_of(data, errors="replace").strip()
     if len(token) > TOKEN_BYTES_MAX or not _FORM.fullmatch(token):
         raise ClientError(f"{origin} holds no token; create one with `keelfs token create`", exit_code=ExitCode.USAGE)
-    return token.decode()
+    return token

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.text_files import read_text
 from keelfs.csi.names import DRIVER
 from keelfs.csi.node import control_groups
 from keelfs.csi.node.settings import PluginSettings
@@ -67,7 +68,7 @@ class Host:
         Raises ClientError, in which case the old settings stay in effect.
         """
         try:
-            text = self.settings_file.read_bytes()
+            text = read_text(self.settings_file).encode()
         except OSError as error:
             raise ClientError(f"cannot read {self.settings_file}: {error.strerror}", exit_code=ExitCode.USAGE) from None
         if text != self._text:

@@ -23,8 +23,9 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote, urlsplit
 
-from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, current_credentials
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, parse_variables, reread_credentials
 from keelfs.base.log import get_logger
+from keelfs.base.text_files import MalformedText, read_text
 from keelfs.objects.cloud import faults
 from keelfs.objects.cloud.account import BucketRequest, CloudAccount, Md5OnDemand, Secret, no_credentials
 from keelfs.objects.cloud.azure import AzureAccount
@@ -350,17 +351,14 @@ def _advice(source: str, bucket: BucketUrl) -> str:
 
 
 def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
-    """Parse a file of NAME=VALUE lines.
-
-    Shell syntax (`export`, quotes) is accepted. If such lines were ignored, keys from another source would silently be used.
-    """
-    if path == os.environ.get(CREDENTIALS_VARIABLE):
-        return current_credentials()
+    """Return the variables of a key file, with their names in capitals. Raises NoCredentials."""
     try:
-        with open(path, errors="replace") as file:
-            lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]
+        is_environment = path == os.environ.get(CREDENTIALS_VARIABLE)
+        variables = reread_credentials() if is_environment else parse_variables(read_text(path, _KEYS_BYTES_MAX))
     except OSError as error:
-        if path != os.environ.get(KEYS_VARIABLE):  # a default key file may be missing, or meant for other users
-            return {}
-        raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
-    return {name.strip().removeprefix("export ").strip().upper(): value.strip().strip("'\"") for name, _, value in lines}
+        if path == os.environ.get(KEYS_VARIABLE):
+            raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
+        if isinstance(error, MalformedText):
+            raise no_credentials(bucket, f"cannot read {path}: {error.strerror}") from None
+        return {}  # a default key file may be missing, or meant for other users
+    return {name.upper(): value for name, value in variables.items()}

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.log import get_logger
+from keelfs.base.text_files import read_text
 from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.account import CloudAccount, Secret
 from keelfs.objects.cloud.connection import BucketConnection
@@ -177,7 +178,7 @@ def _new_client(
         "default_headers": {**headers, **(account.payer if isinstance(account, GcsAccount) else {})},
     }
     if not options["allow_http"] and (bundle := http.ca_bundle()) is not None:
-        options["root_certificate"] = Path(bundle).read_text(errors="replace")
+        options["root_certificate"] = read_text(bundle, 64 << 20, errors="replace")
     # Use a credential provider, so that obstore does not mix in credentials from the environment.
     return getattr(obstore.store, kind)(
         bucket,

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final
-from urllib.parse import unquote, urlsplit
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probe import Probes
@@ -34,6 +33,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import ownership, policies
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
+from keelfs.objects.store_urls import directory_of
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2
@@ -124,7 +124,7 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
         if not is_local(url):
             probes.observe(facts.StoreClock, url, partial(_clock, url, ""), steps=3)
         else:
-            probes.observe(facts.SpaceFacts, url, partial(_space, Path(unquote(urlsplit(url).path))))
+            probes.observe(facts.SpaceFacts, url, partial(_space, directory_of(url)))
 
 
 def _policies(url: str, prefixes: Sequence[str], limit_s: float) -> facts.StorePolicies:

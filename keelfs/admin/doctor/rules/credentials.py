@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import fnmatch
-import shlex
 import stat
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
 from keelfs.base import pods
+from keelfs.base.printable import quoted
 from keelfs.base.wording import age_text
 from keelfs.core.access.grant import Grant
 from keelfs.metaserver.access.tokens import SKEW_S
@@ -32,13 +32,13 @@ def certificate(fact: facts.CertificateFacts) -> Verdicts:
         yield warning(
             f"{subject} does not name {fact.used_at}, so commands cannot use its admin port at that address",
             f"use {' or '.join(fact.hosts) or 'another address'}, or create a certificate with: "
-            f"keelfs cluster certs node NAME --host {fact.used_at}",
+            f"keelfs cluster certs node NAME --host {quoted(fact.used_at)}",
         )
 
 
 def key(fact: facts.KeyFile) -> Verdicts:
     if fact.mode & (stat.S_IRWXO | stat.S_IWGRP):
-        yield problem(f"other users can read or change this file (mode {fact.mode:o})", f"chmod 600 {shlex.quote(fact.path)}")
+        yield problem(f"other users can read or change this file (mode {fact.mode:o})", f"chmod 600 {quoted(fact.path)}")
     else:
         yield ok(f"private (mode {fact.mode:o})")
 
@@ -57,7 +57,7 @@ def token(fact: facts.TokenFacts) -> Verdicts:
 
 
 def grants(fact: facts.Grants) -> Verdicts:
-    advice = f"ask an administrator to run: keelfs grant add {fact.name} URL"
+    advice = f"ask an administrator to run: keelfs grant add {quoted(fact.name)} URL"
     if not fact.grants:
         yield problem(f"{fact.name} has no grant", advice)
     has_valid = not all(grant.has_expired(fact.now_s) for grant in fact.grants)

@@ -8,6 +8,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
 from keelfs.base import pods
 from keelfs.base.descriptor_limit import WANTED
+from keelfs.base.printable import quoted
 from keelfs.base.process_ids import process_text
 from keelfs.base.wording import duration_text, size_text
 from keelfs.fuseclient.kernel.negotiation import linux_version
@@ -97,7 +98,9 @@ def fusermount(fact: facts.UserMounts) -> Verdicts:
     elif fact.is_root:
         yield ok("only root can mount; other users need the package fuse3")
     elif fact.fusermount:
-        yield warning(f"{fact.fusermount} is not setuid, so only root can mount", f"as root: chmod u+s {fact.fusermount}")
+        yield warning(
+            f"{fact.fusermount} is not setuid, so only root can mount", f"as root: chmod u+s {quoted(fact.fusermount)}"
+        )
     else:
         yield warning("fusermount3 is missing, so only root can mount", "install the package fuse3")
 

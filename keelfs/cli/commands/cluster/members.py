@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import typer
 
 from keelfs.base import pods
-from keelfs.base.console import say
+from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
@@ -124,7 +124,8 @@ def reconnect(
     with admin(view.leader_first, target=server) as client:
         failures += [f"a store may still name the old addresses: {problem}" for problem in store_owner.update_records(client)]
         for mirror in client.mirrors():
-            say(f"if the mirror at {mirror.admins} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
+            follow = command("mirror", "follow", "--source", server, "MIRROR")
+            say(f"if the mirror at {mirror.admins} has lost its source, run: {follow}")
     if failures:
         raise ClientError("\n".join([*failures, "correct that, and repeat the command"]), exit_code=ExitCode.PARTIAL)
 

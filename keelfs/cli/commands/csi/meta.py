@@ -14,7 +14,9 @@ import typer
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.moments import parse_past_time
+from keelfs.base.printable import quoted
 from keelfs.base.quantity import parse_whole_seconds
+from keelfs.base.text_files import read_text
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
 
@@ -33,7 +35,9 @@ def setup(
     operator: Annotated[str, typer.Option(help="Like --client, and grant this identity the role operator.")] = "",
     volume: Annotated[str, typer.Option(help="Create this volume if it is missing, and give the driver a grant for it.")] = "",
     store: Annotated[str, typer.Option(help="Object store of the volume.")] = "",
-    data_access: Annotated[Literal["direct", "presigned"], typer.Option(help="How mounts reach the store.")] = "presigned",
+    data_access: Annotated[
+        Literal["direct", "presigned"], typer.Option(case_sensitive=False, help="How mounts reach the store.")
+    ] = "presigned",
     backup_interval: Annotated[str, typer.Option(help="Time between the volume's earlier backups; 0 = none.")] = "1h",
     backups: Annotated[int, typer.Option(min=1, help="Number of earlier backups to keep.")] = 24,
     backup_store: Annotated[str, typer.Option(help="Object store of the cluster's backups.", show_default="--store")] = "",
@@ -108,7 +112,7 @@ def join(
 def _read_text(file: Path) -> str:
     """Return the text of a file from an optional ConfigMap or Secret, or "" if it is missing."""
     with failing_as(f"cannot read {file}"), suppress(FileNotFoundError):
-        return file.read_text().strip()
+        return read_text(file).strip()
     return ""
 
 
@@ -131,14 +135,18 @@ def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:
 
     with translating_errors(data):
         if copy_guard.is_copy(data):
-            say(copy_guard.refusal(data, f"kubectl -n {namespace} exec {pod} -c join -- rm {data / copy_guard.FILE_NAME}"))
+            say(
+                copy_guard.refusal(
+                    data, f"kubectl -n {namespace} exec {pod} -c join -- rm {quoted(data / copy_guard.FILE_NAME)}"
+                )
+            )
         while copy_guard.is_copy(data):
             time.sleep(_RETRY_DELAY_S)
 
 
 def _read_backup_values(file: Path) -> BackupValues:
     try:
-        values = json.loads(file.read_bytes())
+        values = json.loads(read_text(file))
         stores, restore = values["stores"], str(values["restore"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ClientError(f"cannot read {file}: {error!r}; the chart writes it, so use the chart of this release") from error

@@ -55,7 +55,7 @@ class Selection:
 
     def filter(self, mountpoint: Path) -> Filter:
         """Return the filter that the options describe. Raises a usage error."""
-        operations = [name for name in self.operation.split(",") if name]
+        operations = self.operation.lower().replace(",", " ").split()
         if unknown := [name for name in operations if name not in GROUPS]:
             raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
         if self.path and mount_of(located(self.path)) != mount_of(located(str(mountpoint))):
@@ -113,7 +113,10 @@ def profile(
     selection: Group[Selection],
     seconds: Annotated[int, typer.Option(help="How far to look back.", min=1, max=86400)] = 10,
     by: Annotated[
-        list[By] | None, typer.Option(help="Group by this. May be repeated.", show_default="operation, process, user, path")
+        list[By] | None,
+        typer.Option(
+            case_sensitive=False, help="Group by this. May be repeated.", show_default="operation, process, user, path"
+        ),
     ] = None,
     top: Annotated[int, typer.Option("--limit", help="Rows of each table.", min=1)] = 10,
     as_json: JsonOption = False,

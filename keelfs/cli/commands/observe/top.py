@@ -31,7 +31,7 @@ def top(
     as_json: JsonOption = False,
 ) -> None:
     """Show what a cluster is doing: health, operations, latencies, mounts, busy users and directories."""
-    if sort not in screen.SORT_KEYS.values():
+    if (sort := sort.lower()) not in screen.SORT_KEYS.values():
         raise typer.BadParameter(f"--sort {sort!r} is not an order; choose one of {_ORDERS}")
     interval_s = max(parse_duration(interval), _INTERVAL_MIN_S)
     volume = volume_of(server).volume if names_volume(server) else ""
