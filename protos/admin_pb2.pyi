@@ -4189,6 +4189,7 @@ class VolumeBackup(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     LACKS_DATA_FIELD_NUMBER: _builtins.int
     HAS_SOURCES_FIELD_NUMBER: _builtins.int
+    IS_UNREHEARSED_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume."""
     interval_s: _builtins.int
@@ -4201,6 +4202,8 @@ class VolumeBackup(_message.Message):
     """Whether the latest backup may lack data, because deletions were released and it has not caught up yet."""
     has_sources: _builtins.bool
     """Whether the volume may have data that was imported in place, which no backup keeps."""
+    is_unrehearsed: _builtins.bool
+    """Whether the volume is too new to have been in the last rehearsal."""
     def __init__(
         self,
         *,
@@ -4210,10 +4213,11 @@ class VolumeBackup(_message.Message):
         error: _builtins.str = ...,
         lacks_data: _builtins.bool = ...,
         has_sources: _builtins.bool = ...,
+        is_unrehearsed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "has_sources", b"has_sources", "interval_s", b"interval_s", "lacks_data", b"lacks_data", "last_s", b"last_s", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "has_sources", b"has_sources", "interval_s", b"interval_s", "is_unrehearsed", b"is_unrehearsed", "lacks_data", b"lacks_data", "last_s", b"last_s", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4637,6 +4641,7 @@ class NoteRehearsalRequest(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     NEEDS_BASE_FIELD_NUMBER: _builtins.int
     UNCHECKED_BACKUPS_FIELD_NUMBER: _builtins.int
+    NEWEST_VOLUME_NS_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     """The ID of the archive that was checked."""
     error: _builtins.str
@@ -4647,6 +4652,8 @@ class NoteRehearsalRequest(_message.Message):
     """Whether the stored state is damaged, so that the leader must write a new base."""
     unchecked_backups: _builtins.int
     """How many earlier backups have no snapshot, so that their file data was not checked."""
+    newest_volume_ns: _builtins.int
+    """The creation time of the newest volume in the restored state, or 0 if it is unknown. Later volumes were not rehearsed."""
     def __init__(
         self,
         *,
@@ -4655,10 +4662,11 @@ class NoteRehearsalRequest(_message.Message):
         warning: _builtins.str = ...,
         needs_base: _builtins.bool = ...,
         unchecked_backups: _builtins.int = ...,
+        newest_volume_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "newest_volume_ns", b"newest_volume_ns", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

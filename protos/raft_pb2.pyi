@@ -1807,6 +1807,7 @@ class NoteRehearsal(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
     UNCHECKED_BACKUPS_FIELD_NUMBER: _builtins.int
+    NEWEST_VOLUME_NS_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     """The archive that was restored."""
     error: _builtins.str
@@ -1815,6 +1816,8 @@ class NoteRehearsal(_message.Message):
     """A problem that did not stop it, or empty."""
     unchecked_backups: _builtins.int
     """How many earlier backups have no snapshot, so that their file data was not checked."""
+    newest_volume_ns: _builtins.int
+    """The creation time of the newest volume in the restored state, or 0 if it is unknown. Later volumes were not rehearsed."""
     def __init__(
         self,
         *,
@@ -1822,10 +1825,11 @@ class NoteRehearsal(_message.Message):
         error: _builtins.str = ...,
         warning: _builtins.str = ...,
         unchecked_backups: _builtins.int = ...,
+        newest_volume_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "newest_volume_ns", b"newest_volume_ns", "unchecked_backups", b"unchecked_backups", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -74,6 +74,7 @@ class NoteRehearsal(Op):
     error: str
     warning: str
     unchecked_backups: int
+    newest_volume_ns: int = 0  # since format 11
 
 
 @operation("note_lag", "cluster.backups.note_lag", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,

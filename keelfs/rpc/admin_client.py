@@ -354,11 +354,23 @@ class AdminClient(FileCalls, AccessCalls, DumpCalls):
         return bool(self._call("ReleaseDeletions", admin_pb2.ReleaseDeletionsRequest(volume=volume), reads=True).released)
 
     def note_rehearsal(
-        self, archive: str, error: str, warning: str, *, needs_base: bool = False, unchecked_backups: int = 0
+        self,
+        archive: str,
+        error: str,
+        warning: str,
+        *,
+        needs_base: bool = False,
+        unchecked_backups: int = 0,
+        newest_volume_ns: int = 0,
     ) -> None:
         """Record a rehearsal's result. Set `needs_base` if the stored state is damaged, so that the leader rewrites it."""
         request = admin_pb2.NoteRehearsalRequest(
-            archive=archive, error=error, warning=warning, needs_base=needs_base, unchecked_backups=unchecked_backups
+            archive=archive,
+            error=error,
+            warning=warning,
+            needs_base=needs_base,
+            unchecked_backups=unchecked_backups,
+            newest_volume_ns=newest_volume_ns,
         )
         self._call("NoteRehearsal", request, reads=True)
 

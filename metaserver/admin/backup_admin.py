@@ -13,7 +13,7 @@ from keelfs.base import pods
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core.cluster import backups, mirror, succession
+from keelfs.core.cluster import backups, formats, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.data import sources
 from keelfs.core.errors import CorruptState, FsError
@@ -158,7 +158,8 @@ class BackupAdmin(AdminPortService):
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
         archive, error, warning = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
         leader_state = self._owner_state()
-        op = ops.NoteRehearsal(archive, error, warning, request.unchecked_backups)
+        newest_ns = request.newest_volume_ns if formats.has_0_6(self._txn) else 0
+        op = ops.NoteRehearsal(archive, error, warning, request.unchecked_backups, newest_ns)
         require_success(await leader_state.writes.call(op, by=call.identity))
         if request.needs_base:
             leader_state.archiver.want_base()
@@ -233,4 +234,8 @@ async def add_status(
     if leader_state.owns_data():
         reply.deletions_held.extend(leader_state.held_deletions.of_all_volumes())
         reply.backup.CopyFrom(status_of(resources, leader_state))
-        reply.backups.extend([of_volume(leader_state, volume) async for volume in paced(volumes) if volume.is_live])
+        rehearsal = backups.rehearsal(resources.store) if reply.backup.rehearsed_s else None
+        async for volume in paced([volume for volume in volumes if volume.is_live]):
+            status = of_volume(leader_state, volume)
+            status.is_unrehearsed = rehearsal is not None and not rehearsal.covers(volume.created_ns)
+            reply.backups.append(status)

@@ -112,6 +112,7 @@ def _administer(log: Recorder) -> None:
     log.serve(ops.RevokeToken("alice/" + "0123456789abcdef" * 2, 1_700_090_000, 1_700_000_000))
     log.serve(ops.SetBackups(ARCHIVE_ID, "s3://backups", RECOVERY_KEY, 1_700_000_000))
     log.serve(ops.NoteRehearsal(ARCHIVE_ID, "an error", "a warning", 2))
+    log.serve(ops.NoteRehearsal(ARCHIVE_ID, "an error", "a warning", 2, 1_700_000_000 * 10**9))
     log.serve(ops.NoteLag("cluster", 1_700_000_000 * 10**9, has_state=True))
     log.serve(ops.ReleaseDeletions(1))
     log.serve(ops.SkipNumbers(1000, True))

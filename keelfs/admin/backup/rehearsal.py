@@ -65,7 +65,7 @@ _EARLIER_S: Final = 3600.0
 class RehearsalReport:
     """The result of a rehearsal.
 
-    - `wall_ns` is the wall-clock time of the last change.
+    - `wall_ns` is the wall-clock time of the last change, and `newest_volume_ns` the creation time of the newest volume.
     - `unchecked_backups` counts the earlier backups whose data was not checked, because they have no snapshot. They are normal
       after a restore, so they are not among the `warnings`, which would change the exit code until they expire.
     - `is_damaged` is set if the latest state cannot be rebuilt.
@@ -78,6 +78,7 @@ class RehearsalReport:
 
     group: int
     wall_ns: int = 0
+    newest_volume_ns: int = 0
     volumes: int = 0
     inodes: int = 0
     objects: int = 0
@@ -222,6 +223,7 @@ def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progre
     """Check a restored state and its objects. Raises ClientError."""
     findings = run_fsck(store, live, progress, fsck.FsckOptions(sample=SAMPLE_OBJECTS))
     report.volumes, report.inodes, report.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
+    report.newest_volume_ns = max((volume.created_ns for volume in reads.volumes(store)), default=0)
     report.volumes_with_sources = [volume.name for volume in reads.volumes(store) if sources.has_any(volume.settings_json)]
     report.warnings += findings.trouble[:_NAMED_MAX]
     _check_policies(store, report)

@@ -127,7 +127,8 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
     error = next((brief for brief, _ in _group_problems(group)), "")
     loss_s = status.lag_ms / 1000 if status.has_state else None
     for backup in group.volumes:
-        ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, backup.last_s)]
+        rehearsed_s = 0 if backup.is_unrehearsed else status.rehearsed_s
+        ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (rehearsed_s, backup.last_s)]
         protection = VolumeProtection(
             backup.volume,
             status.store,

@@ -247,6 +247,7 @@ def verify(
                     "; ".join(rehearsal.warnings),
                     needs_base=rehearsal.is_damaged,
                     unchecked_backups=rehearsal.unchecked_backups,
+                    newest_volume_ns=rehearsal.newest_volume_ns,
                 )
             if not as_json and not scheduled:
                 _show_rehearsed(rehearsal, f"Raft group {number}: " if group_clients or len(results) > 1 else "")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import json
 import re
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
@@ -51,12 +51,18 @@ class Rehearsal:
 
     `error` describes what a restore would lack. `warning` describes what was not checked, or may cause problems later.
     `unchecked_backups` counts the earlier backups whose file data was not checked, because they have no snapshot.
+    `newest_volume_ns` is the creation time of the newest volume that was restored. It is 0 before format 11.
     """
 
     at_s: int = 0
     error: str = ""
     warning: str = ""
     unchecked_backups: int = 0
+    newest_volume_ns: int = 0
+
+    def covers(self, created_ns: int) -> bool:
+        """Whether a volume that was created at this time was part of the rehearsal."""
+        return created_ns <= self.newest_volume_ns if self.newest_volume_ns else created_ns // 10**9 <= self.at_s
 
 
 def settings(txn: ReadTxn) -> BackupSettings | None:
@@ -96,7 +102,8 @@ def decode_rehearsal(value: bytes) -> Rehearsal:
     """Decode the result of the last rehearsal. Raises CorruptState."""
     try:
         fields = _fields(value)
-        return Rehearsal(int(fields["at_s"]), str(fields["error"]), str(fields["warning"]), int(fields["unchecked_backups"]))
+        texts, newest_ns = (str(fields["error"]), str(fields["warning"])), int(fields.get("newest_volume_ns", 0))
+        return Rehearsal(int(fields["at_s"]), *texts, int(fields["unchecked_backups"]), newest_ns)
     except (ValueError, TypeError, KeyError) as error:
         raise CorruptState(f"the result of the last rehearsal cannot be read: {error}") from error
 
@@ -163,7 +170,10 @@ def note_rehearsal(txn: WriteTxn, ctx: Context, op: NoteRehearsal) -> Result:
     if not op.archive or op.archive != archive_id(txn):
         raise FsError(errno.ESTALE, "the backups were set up again during the rehearsal; repeat it")
     outcome = Rehearsal(ctx.wall_ns // 10**9, op.error[:TEXT_MAX], op.warning[:TEXT_MAX], op.unchecked_backups)
-    txn.put(keys.REHEARSAL, _encode(asdict(outcome)))
+    fields = asdict(replace(outcome, newest_volume_ns=op.newest_volume_ns))
+    if not op.newest_volume_ns:  # an entry from before format 11 must write the same bytes as it did then
+        del fields["newest_volume_ns"]
+    txn.put(keys.REHEARSAL, _encode(fields))
     return Result()
 
 

@@ -21,7 +21,7 @@ import pytest
 from keelfs.admin.backup.rehearsal import RehearsalReport, rehearse
 from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
 from keelfs.admin.fsck.source import StoppedNode
-from keelfs.admin.node import node_directory
+from keelfs.admin.node import node_directory, protection
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
@@ -573,6 +573,16 @@ async def test_a_rehearsal_finds_an_unusable_earlier_backup_behind_an_intact_lat
         assert (await run_rehearsal(bucket, site)).errors == [error], "a manual rehearsal has no time limit"
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, error, ""))
         assert (await run_rehearsal(bucket, site, is_scheduled=True)).errors == [error], "nor has one after a failure"
+
+
+async def test_a_volume_that_is_created_during_a_rehearsal_was_not_rehearsed(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        newest_ns = (await run_rehearsal(bucket, site)).newest_volume_ns
+        await site.make_volume("late")
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "", "", newest_volume_ns=newest_ns))
+        group = protection.of_status(await ask(site, lambda client: client.status()))
+    assert [volume.volume for volume in protection.of_volumes(group, ()) if volume.rehearsed_text == "never"] == ["late"]
 
 
 async def corrupt_value(site: Harness, key: bytes) -> ops.Repair:
