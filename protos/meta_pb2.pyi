@@ -335,6 +335,9 @@ class Writers(_message.Message):
     APPENDING_FIELD_NUMBER: _builtins.int
     IN_PLACE_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
+    FOLLOWED_FIELD_NUMBER: _builtins.int
+    UNFOLLOWED_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def appending(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The files that it appends to."""
@@ -347,16 +350,31 @@ class Writers(_message.Message):
     def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The files that it no longer writes."""
 
+    @_builtins.property
+    def followed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The changing files that it reads through a page cache. Other clients' truncations of them are announced, and wait for it."""
+
+    @_builtins.property
+    def unfollowed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The files for which that has ended."""
+
+    @_builtins.property
+    def ready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the announced truncations that may go ahead (Truncation)."""
+
     def __init__(
         self,
         *,
         appending: _abc.Iterable[_builtins.int] | None = ...,
         in_place: _abc.Iterable[_builtins.int] | None = ...,
         ended: _abc.Iterable[_builtins.int] | None = ...,
+        followed: _abc.Iterable[_builtins.int] | None = ...,
+        unfollowed: _abc.Iterable[_builtins.int] | None = ...,
+        ready: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appending", b"appending", "ended", b"ended", "in_place", b"in_place"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appending", b"appending", "ended", b"ended", "followed", b"followed", "in_place", b"in_place", "ready", b"ready", "unfollowed", b"unfollowed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5233,6 +5251,7 @@ class Notification(_message.Message):
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
     BUSY_DIRECTORY_FIELD_NUMBER: _builtins.int
     FILE_CHANGING_FIELD_NUMBER: _builtins.int
+    TRUNCATION_FIELD_NUMBER: _builtins.int
     group_changed: _builtins.bytes
     """An encoded GroupChange. It is bytes so that the leader encodes it once for all members."""
     @_builtins.property
@@ -5283,6 +5302,10 @@ class Notification(_message.Message):
     def file_changing(self) -> Global___FileChanging:
         """Another client has begun to write a file that this one has open."""
 
+    @_builtins.property
+    def truncation(self) -> Global___Truncation:
+        """Another client is about to truncate a file that this one follows, or has done so."""
+
     def __init__(
         self,
         *,
@@ -5299,16 +5322,47 @@ class Notification(_message.Message):
         group_changed: _builtins.bytes = ...,
         busy_directory: Global___BusyDirectory | None = ...,
         file_changing: Global___FileChanging | None = ...,
+        truncation: Global___Truncation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "file_changing", b"file_changing", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "file_changing", b"file_changing", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "truncation", b"truncation", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "file_changing", b"file_changing", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["busy_directory", b"busy_directory", "deletes_waiting", b"deletes_waiting", "file_changing", b"file_changing", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "truncation", b"truncation", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "watch_ended", "recall", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "group_changed", "busy_directory", "file_changing"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "watch_ended", "recall", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "group_changed", "busy_directory", "file_changing", "truncation"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
 Global___Notification: _TypeAlias = Notification  # noqa: Y015
+
+@_typing.final
+class Truncation(_message.Message):
+    """Comes twice for each truncation. The client answers the first with Writers.ready, and pauses its writes until the second."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    IS_OVER_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    number: _builtins.int
+    """Identifies the truncation on this stream."""
+    is_over: _builtins.bool
+    """It has been applied or refused."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        number: _builtins.int = ...,
+        is_over: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "is_over", b"is_over", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Truncation: _TypeAlias = Truncation  # noqa: Y015
 
 @_typing.final
 class FileChanging(_message.Message):
