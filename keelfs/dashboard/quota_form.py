@@ -71,10 +71,8 @@ def change(client: AdminClient, query: FormFields, form: FormFields) -> str:
         raise _usage_error("give a grace period, such as 7d; with 0, a soft limit acts as a hard one")
     edits = {name: text or "0" for name, text in typed.items()}
     quota = client.set_quota(quota_view.set_request(_account(query), edits, _usage_error))
-    notes = [quota_view.leases_note(quota)]
-    if quota.kind:
-        notes.append(quota_view.snapshots_note(client.volume(quota.volume).settings_json))
-    return " ".join([f"The quota of {whose(query)} {_allowance(quota)}.", *map(sentence, filter(None, notes))])
+    note = quota_view.leases_note(quota)
+    return f"The quota of {whose(query)} {_allowance(quota)}.{note and f' {sentence(note)}'}"
 
 
 def remove(client: AdminClient, query: FormFields, _: FormFields) -> str:

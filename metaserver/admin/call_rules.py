@@ -213,7 +213,7 @@ _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume"
 #: The calls that a dashboard may make for a visitor: VISITS to show pages, and ACTIONS when the visitor changes something.
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
-    | {"Admin.ListGroups", "Admin.Scan"}
+    | {"Admin.ListGroups", "Admin.Scan", "Admin.GetQuota"}
     | {"Admin.RecentTrash", "Admin.ReadSnapshots", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
     | {"Activity.Overview", "Activity.Mounts", "Activity.History", "Activity.Timeline", "Activity.NearlyFull"}
 )

@@ -10,7 +10,6 @@ from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.quantity import Refusal, parse_count, parse_large_size, parse_whole_seconds, usage_error
 from keelfs.base.wording import age_text, size_text
 from keelfs.core.model import Limits, Usage
-from keelfs.core.settings import user_snapshots
 from keelfs.core.space.fullness import Fullness
 from keelfs.protos import admin_pb2, text_names
 
@@ -67,16 +66,6 @@ def set_request(
     for name, text in typed.items():
         setattr(request, name, _PARSERS[name](text, error))
     return request
-
-
-def snapshots_note(settings_json: str) -> str:
-    """Return what to tell somebody who sets the quota of a user or a group in a volume with these settings, or ""."""
-    if not (count := user_snapshots(settings_json)):
-        return ""
-    return (
-        f"this quota does not count snapshots, and each user may create {count}; "
-        "set quotas on directories too, or run `keelfs volume set URL --user-snapshots 0`"
-    )
 
 
 def leases_note(quota: admin_pb2.Quota) -> str:

@@ -21,6 +21,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
+from keelfs.core.settings import user_snapshots
 from keelfs.core.space.fullness import Meter
 from keelfs.protos import admin_pb2, text_names
 from keelfs.rpc.mount_client import MountCalls, calls_for, location_for
@@ -194,8 +195,11 @@ def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_j
             if error.exit_code != ExitCode.DENIED:
                 raise
             raise ClientError(pods.with_expansion(str(error)), exit_code=error.exit_code, errno=error.errno) from error
-        if quota.kind and not request.unset and (note := quota_view.snapshots_note(client.volume(quota.volume).settings_json)):
-            say(f"note: {note}")
+        if quota.kind and not request.unset and (count := user_snapshots(client.volume(quota.volume).settings_json)):
+            say(
+                f"note: this quota does not count snapshots, and each user may create {count}; "
+                "set quotas on directories too, or run `keelfs volume set URL --user-snapshots 0`"
+            )
     if as_json:
         emit_json(describe(quota))
     else:

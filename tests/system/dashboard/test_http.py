@@ -215,6 +215,7 @@ def test_dashboard_actions_need_allow_actions_an_admin_login_and_a_valid_form_ke
         "now has a hard limit of 1,000,000 inodes"
         in acting_admin.act(path, {"key": acting_admin.form_key(), "inodes": "1M"}).text
     )
+    assert 'name="inodes" value="1000000"' in acting_admin.get(path).body
     assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
 
