@@ -385,6 +385,8 @@ class Adapter(pyfuse3.Operations):
             flags |= o.OPEN_KILL_PRIV
         file = await self._invoke("open", ino, flags, caller)
         await self._wait_for_page_drop(ino)
+        if flags & os.O_ACCMODE:
+            await self._last_pages.wait_for_size(ino, 0)  # see NEW_SIZES in kernel/new_sizes.py
         return self._handles.add_file(ino, file, flags)
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
@@ -423,8 +425,9 @@ class Adapter(pyfuse3.Operations):
         may_answer = partial(ends.may_answer, ino, off, size, len(data), 0, is_overtaken=invalidated.hit(ino, tick))
         try:
             while True:
+                last_pages.require_unexposed(ino)
                 if is_early:
-                    self.notifications.files.require_certain_end(ino, handle.fh)
+                    self.notifications.files.require_certain_end(ino, handle.fh, self._operations.io.cached_writers(ino))
                 if (verdict := may_answer()) is True:
                     break
                 if verdict is False:
@@ -451,11 +454,11 @@ class Adapter(pyfuse3.Operations):
             if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
         if handle.ino in self._last_pages.files:
-            self._last_pages.note_write(handle.ino, handle.fh, handle.write_flags | os.O_DIRECT * handle.is_direct)
+            self._last_pages.note_locked(handle.ino)
             if not handle.is_direct:
                 self._last_pages.drop_beside_write(handle.ino, off + size - 1, self.notifications.drop_written)
             await self._last_pages.wait_for_size(handle.ino, off + size)
-            self.notifications.files.note_written(handle.ino, 0, range(off, off + size))
+            self.notifications.files.note_written(handle.ino, 0, drops_pages=handle.is_direct)
         self._totals.written_bytes += size
         self._operations.io.note_extended(handle.ino, off + size)
         self.notifications.note_local_change(handle.ino)
@@ -473,7 +476,6 @@ class Adapter(pyfuse3.Operations):
         handle = self._handles[fh]
         del self._handles[fh]
         self._truncations.forget(handle.ino, handle.fh)
-        self._last_pages.note_closed(handle.ino, handle.fh)
         await self._invoke("release", handle.ino, handle.fh)
 
     # --- directories

@@ -17,5 +17,7 @@ CACHED_S: Final = 1.0
 #: How long a mount shows the times of a busy directory after it has received them. They may lag by a second, and the rest of
 #: that second is for their way to the mount.
 BUSY_TIMES_S: Final = 0.5
+#: How long a truncation waits for the mounts that follow its file, and then how long they wait for it.
+ANNOUNCED_S: Final = 10.0
 #: The maximum rate of the leader's clock relative to a mount's clock.
 CLOCK_RATE_MAX: Final = 1.1

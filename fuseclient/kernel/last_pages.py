@@ -12,8 +12,10 @@ Three rules cover all of that. The *ceiling* is the largest size that the kernel
    the kernel's size is lowered first (size_resets.py, or file_ends.py where that is impossible).
 2. Whatever raises the kernel's size first raises the ceiling. Then it waits until the pages that are padded below the new size
    have been dropped, and their readers have run.
-3. Nothing lowers the size between the answer to a WRITE and the end of its call, which raises the size again. In between, the
-   writer may sleep on a READ's page (fuse_direct_io).
+3. Nothing lowers the size during a write, whose end would raise it again.
+
+The kernel may not cache such a file's attributes. So each read that can reach the padding begins with a GETATTR, which names
+its thread.
 
 Only *followed* files pay for this: those that change, other than by this mount's writes in place, while a cached descriptor
 can read them. Descriptors that are opened later bypass the cache (keelfs/client/files/writers.py).
@@ -22,8 +24,6 @@ can read them. Descriptors that are opened later bypass the cache (keelfs/client
 from __future__ import annotations
 
 import asyncio
-import math
-import os
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 from keelfs.base.bounded import BoundedMap
 from keelfs.fuseclient.kernel.blocked_drops import ranges_around
 from keelfs.fuseclient.kernel.callers import Progress
-from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S, FileEnds
+from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S, FileEnds, refusal
 from keelfs.fuseclient.kernel.negotiation import PAGE_BYTES
 from keelfs.fuseclient.kernel.page_drops import PageDrops
 from keelfs.fuseclient.kernel.replies import inval_range
@@ -57,6 +57,7 @@ class _Cut:
 
     size: int
     threads: dict[int, float] = field(default_factory=dict)  # when each was last woken; 0 stands for all unseen ones
+    locker: int = 0  # the one of them that has the inode's lock
     is_closed: bool = False  # a larger size waits for these threads, so no more may join
     has_met_read: bool = False  # the threads may have had to wait for that page
     may_lower: bool = False  # so running reads may cache zeros beyond it
@@ -64,8 +65,7 @@ class _Cut:
 
 class AnsweredWrite(NamedTuple):
     pid: int
-    answered_s: float
-    written: range  # the kernel now drops the pages of these bytes
+    drops_pages: bool  # it was uncached, so the kernel drops the pages that the call has written
     ended: asyncio.Future[None]  # done at some time after the end of the call
 
 
@@ -76,20 +76,14 @@ class FollowedFile:
     cut: _Cut | None = None
     #: When the readers that may hold a page were last answered, by thread and handle.
     readers: BoundedMap[tuple[int, int], float] = field(default_factory=lambda: BoundedMap(_THREADS_MAX))
-    #: Those of them whose last answer was the size. They will ask for the last page, unless it is cached.
-    at_end: BoundedMap[tuple[int, int], float] = field(default_factory=lambda: BoundedMap(_THREADS_MAX))
     threads: BoundedMap[int, float] = field(default_factory=lambda: BoundedMap(_THREADS_MAX))  # when each was last seen reading
     readers_wait_until_s: float = 0.0
     write: AnsweredWrite | None = None  # the last one, until another request has the inode's lock
     locked_byte: int | None = None  # the last one of a cached WRITE that waits for its answer
-    writes: int = 0  # how many such requests have arrived
-    cached_writers: dict[int, bool] = field(default_factory=dict)  # the handles that have written, and whether they append
-    blocked_s: float = math.inf  # since when the pending WRITE lets READs go first
-    has_yielded: bool = False  # it has done so since the kernel last got attributes
     raises: int = 0  # the larger sizes that wait for padding to go. A lowering would make them begin again
     lowerings: int = 0  # the child processes that are lowering the size
-    lowered_s: float = math.inf  # when the last of them has reported; it may still be clearing pages
     largest_sent: int = 0  # since the last of them has started
+    exposure: asyncio.Future[None] | None = None  # the end of a cached append during which the size may have been raised
 
     @property
     def running_write(self) -> AnsweredWrite | None:
@@ -103,13 +97,13 @@ class LastPages:
     def __init__(self, ends: FileEnds, ranges: PageDrops, void: Callable[[int], None]) -> None:
         """`void` makes the kernel ignore the attributes in the answers that it has not processed yet."""
         self.files: dict[int, FollowedFile] = {}
-        self.reads_of: Callable[[int], Iterable[range]] = lambda ino: ()  # the bytes whose pages pending READs have locked
+        self.reads_of: Callable[[int], list[range]] = lambda ino: []  # the bytes whose pages pending READs have locked
         self.size_of: Callable[[int], int | None] = lambda ino: None  # of an open file; the driver sets all three
         self.has_write: Callable[[int], bool] = lambda ino: False  # whether a WRITE is pending
         self._ends = ends
         self._ceilings = ends.old_sizes
         self._ranges = ranges
-        self._void = void
+        self.void = void
         ends.followed = self.files
 
     def follow(self, ino: int, size: int) -> FollowedFile:
@@ -128,39 +122,10 @@ class LastPages:
     def is_read(self, ino: int, offset: int) -> bool:
         return any(offset in read for read in self.reads_of(ino))
 
-    def shares_page(self, ino: int, written: range) -> bool:
-        """Whether a pending READ has locked a page of these bytes."""
-        return any(read.start < written.stop and written.start < read.stop for read in self.reads_of(ino))
-
-    def blocks_write(self, ino: int, written: range) -> bool:
-        """Whether the answer to an uncached WRITE should wait for a READ of its pages, even one that is only expected.
-
-        Otherwise the writer would sleep on that page. If the READ then found the file shortened, rule 3 would leave it only an
-        error.
-        """
-        file, now_s = self.files[ino], monotonic()
-        file.blocked_s = min(file.blocked_s, now_s)
-        if self.shares_page(ino, written):
-            return now_s < file.blocked_s + DEFER_S
-        is_idle = now_s > max(file.threads.values(), default=-math.inf) + _WAIT_MAX_S
-        if is_idle or now_s > file.blocked_s + UNSEEN_READER_S:
-            return False
-        is_cached = any(start >= written.start for start in file.padded)
-        if not is_cached and any(now_s < answered_s + UNSEEN_READER_S for answered_s in file.at_end.values()):
-            return True
-        # From now on, followers ask for the size first. Give the READs that are on their way one turn to arrive.
-        self._void(ino)
-        has_yielded, file.has_yielded = file.has_yielded, True
-        return not has_yielded
-
-    async def wait_for_last_page(self, ino: int) -> None:
-        """Hold up the GETXATTR before a cached write while a READ has locked the page in which an append would begin.
-
-        The write would wait for that page anyway, but nothing could then lower the size for the READ (size_resets.py).
-        """
-        until_s = monotonic() + _WAIT_MAX_S
-        while self.is_read(ino, self._ceilings.get(ino, 0)) and monotonic() < until_s:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+    def require_unexposed(self, ino: int) -> None:
+        """Refuse a READ of pages into which a running append may yet copy its data, below the kernel's size."""
+        if (file := self.files.get(ino)) is not None and file.exposure is not None and not file.exposure.done():
+            raise refusal()
 
     def note_request(self, ino: int, pid: int, fh: int) -> Awaitable[None] | None:
         """Record the GETATTR with which a read beyond the kernel's size begins. Returns what it must wait for, if anything.
@@ -169,7 +134,6 @@ class LastPages:
         """
         file = self.files[ino]
         file.readers.pop((pid, fh), None)
-        file.at_end.pop((pid, fh), None)
         wait_s = file.readers_wait_until_s - monotonic()
         return asyncio.sleep(wait_s) if wait_s > 0 else None
 
@@ -177,24 +141,21 @@ class LastPages:
         """Record a request for pages."""
         file = self.files[ino]
         file.readers.pop((pid, fh), None)
-        file.at_end.pop((pid, fh), None)
         file.threads.put(pid, monotonic())
         for start, padding in file.padded.items():
             padding.is_dropped |= offset <= start and padding.end <= offset + size
         if (cut := file.cut) is not None and not cut.has_met_read:
-            if not cut.may_lower and monotonic() > max(cut.threads.values()) + DEFER_S:
-                self._void(ino)
+            if not cut.may_lower and monotonic() > max(cut.threads.values(), default=0.0) + DEFER_S:
+                self.void(ino)
                 self._end_cut(file, cut)
             else:
                 cut.has_met_read = offset <= cut.size < offset + size
 
-    def note_reader(self, ino: int, pid: int, fh: int, *, is_at_end: bool = False) -> None:
+    def note_reader(self, ino: int, pid: int, fh: int) -> None:
         """Record an answer after which a reader takes pages."""
         if (file := self.files.get(ino)) is not None:
             file.readers.put((pid, fh), monotonic())
             file.threads.put(pid, monotonic())
-            if is_at_end:
-                file.at_end.put((pid, fh), monotonic())
 
     def note_padding(self, ino: int, start: int, end: int) -> None:
         """Record the answer to a short READ."""
@@ -208,19 +169,15 @@ class LastPages:
 
     # --- sizes
 
-    def before_size(
-        self, ino: int, size: int, *, locks_inode: bool = False, locks_page: bool = False
-    ) -> Callable[[], Awaitable[None]] | None:
+    def before_size(self, ino: int, size: int, *, locks_inode: bool = False) -> Callable[[], Awaitable[None]] | None:
         """Return None if the kernel may get this size right now. Otherwise call and await the result, and ask again.
 
         `locks_inode` is for a SETATTR that short READs wait for (own_cuts.py). It must not wait for what needs those READs.
-        `locks_page` is for a WRITE. A child that has lowered the size may be waiting for that page, and cannot be killed.
         """
         if (file := self.files.get(ino)) is None:
             return None
         if not locks_inode:
-            may_block_child = locks_page and monotonic() > file.lowered_s + DEFER_S
-            if (file.lowerings and not may_block_child) or self._ends.is_deferred(ino):
+            if file.lowerings or self._ends.is_deferred(ino):
                 return partial(asyncio.sleep, POLL_S)
             if file.cut is not None and file.cut.size < size:
                 return partial(self._settle, ino, file, file.cut)
@@ -239,21 +196,27 @@ class LastPages:
         if (file := self.files.get(ino)) is not None:
             file.floor = max(file.floor, size)
 
-    def note_attributes(self, ino: int, size: int, pid: int, *, is_certain: bool = False, may_lower: bool = True) -> None:
-        """Record an answer with attributes. With `is_certain`, the kernel takes them even after an invalidation."""
+    def note_attributes(
+        self, ino: int, size: int, pid: int, *, is_certain: bool = False, may_lower: bool = True, is_locked: bool = False
+    ) -> None:
+        """Record an answer with attributes. With `is_certain`, the kernel takes them even after an invalidation.
+
+        `is_locked` is whether the thread keeps the inode locked until it has done so.
+        """
         file, ceiling = self.files[ino], self._ceilings.get(ino, 0)
-        file.has_yielded = False
         if size == file.floor == ceiling and not is_certain:
             return
         is_outdated = size < ceiling and self.has_grown(ino)
         may_lower = may_lower and file.running_write is None and not self.has_write(ino)
         is_early = (size < ceiling and not may_lower) or (file.cut is not None and file.cut.is_closed)
         if not is_certain and (is_outdated or is_early):
-            self._void(ino)
+            self.void(ino)
             return
         cut = _join_cut(file, size, may_lower=size < ceiling)
         if is_certain:
             file.floor = size
+        if is_locked or cut.locker == pid:
+            cut.locker = pid if is_locked else 0
         cut.threads[pid if len(cut.threads) < _THREADS_MAX else 0] = monotonic()
         cut.has_met_read |= is_certain or self.is_read(ino, size)
 
@@ -277,22 +240,12 @@ class LastPages:
         return size if file is None or file.cut is None else min(size, file.cut.size)
 
     def note_locked(self, ino: int) -> None:
-        """Record a request whose caller has the inode's lock, which proves that the last write has ended."""
+        """Record a request whose caller has the inode's lock, which proves that the last write or truncation has ended."""
         if (file := self.files.get(ino)) is not None:
             file.write = None
-            file.writes += 1
-
-    def note_write(self, ino: int, fh: int, flags: int) -> None:
-        """Record the arrival of a WRITE."""
-        self.note_locked(ino)
-        file = self.files[ino]
-        file.blocked_s, file.has_yielded = math.inf, False
-        if not flags & os.O_DIRECT:
-            file.cached_writers[fh] = bool(flags & os.O_APPEND)
-
-    def note_closed(self, ino: int, fh: int) -> None:
-        if (file := self.files.get(ino)) is not None:
-            file.cached_writers.pop(fh, None)
+            if file.cut is not None and file.cut.locker:
+                file.cut.threads.pop(file.cut.locker, None)
+                file.cut.locker = 0
 
     def drop_beside_write(self, ino: int, last_byte: int, drop: Callable[[int, int, int], None]) -> None:
         """Drop the padding in the last page of a cached WRITE with `drop`, which does not wait for a page that is locked."""
@@ -307,11 +260,11 @@ class LastPages:
 
     async def _settle(self, ino: int, file: FollowedFile, cut: _Cut) -> None:
         """Wait until no thread will clear a page any more."""
-        self._void(ino)  # that stops those that have not begun
+        self.void(ino)  # that stops those that have not begun
         cut.is_closed = True
         began, until_s, woken_s = replace(cut, threads=dict(cut.threads)), monotonic() + _WAIT_MAX_S, 0.0
         has_met_read = cut.has_met_read or self.is_read(ino, cut.size)
-        while self.is_read(ino, cut.size) and (woken_s := monotonic()) < until_s:  # noqa: ASYNC110
+        while cut.threads and self.is_read(ino, cut.size) and (woken_s := monotonic()) < until_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         if began.may_lower:
             await self._drop_beyond(ino, file, began.size)  # this wakes the readers that wait for pages
@@ -333,6 +286,13 @@ class LastPages:
         earlier = file.padded.get(cut.size)
         file.padded[cut.size] = _Padding(cut.size + 1 if earlier is None or earlier.is_dropped else earlier.end)
 
+    def drop_now(self, ino: int, start: int, length: int) -> asyncio.Future[None] | None:
+        """Drop the pages of these bytes. If one of them is locked, return a future for the rest."""
+        key = (ino, start, length)
+        self._ranges.put(key, inval_range(*key))
+        self._ranges.wait_until_begun(key, even_if_queued=True)
+        return self._ranges.dropped(key)
+
     async def _drop(self, ino: int, start: int, length: int, is_proven: Callable[[], bool] = lambda: False) -> None:
         """Drop the pages of these bytes. Length 0 means up to the end."""
         until_s = monotonic() + _WAIT_MAX_S
@@ -341,10 +301,7 @@ class LastPages:
             await asyncio.sleep(POLL_S)
         if is_proven():
             return
-        key = (ino, start, length)
-        self._ranges.put(key, inval_range(*key))
-        self._ranges.wait_until_begun(key, even_if_queued=True)
-        dropped = self._ranges.dropped(key)
+        dropped = self.drop_now(ino, start, length)
         while dropped is not None and not (dropped.done() or is_proven()) and monotonic() < until_s:
             await asyncio.wait([dropped], timeout=POLL_S)
 

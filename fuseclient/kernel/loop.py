@@ -68,7 +68,7 @@ from keelfs.fuseclient.kernel.routes import (
     reply_keeping_name,
     routes,
 )
-from keelfs.fuseclient.kernel.size_resets import ROOT_LOCKED_S, is_reset, sets_size
+from keelfs.fuseclient.kernel.size_resets import is_reset, sets_size
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
@@ -487,6 +487,7 @@ class KernelDriver:
             return None
         if request.is_direct or not (ino in self._old_sizes or ino in self._cut_files):
             return pieces
+        self._last_pages.require_unexposed(ino)
         length = sum(map(len, pieces))
         wait = None if length == request.size else self._wait_for_size(unique, ino, request, length, is_overtaken)
         if wait is not None:
@@ -510,28 +511,25 @@ class KernelDriver:
     ) -> Awaitable[None] | None:
         """Return what a short READ must wait for before it runs again, or None. Raises FsError if it must be refused."""
         ctx, ends, offset, end = self._ctx, self._notifier.ends, read.offset, read.offset + length
-        if ino in self._cut_files:
+        is_below = end < self._old_sizes.get(ino, 0)
+        # An announced truncation may wait for a mount that waits for this READ. If it has been applied, the end is below.
+        if ino in self._cut_files and (is_below or ino not in ctx.resets.awaiting_truncation):
             unanswered = [pending.future for pending in self._pending.values() if pending.ino == ino and _truncates(pending)]
             if unanswered or ctx.cuts.is_waking(ino):
                 return ctx.cuts.wait(ino, unanswered)
             if not self._pending_of(ino, Opcode.SETATTR):
                 ctx.cuts.forget((ino,))
-        if end >= self._old_sizes.get(ino, 0):
+        if not is_below:
             return None
         if self._last_pages.has_grown(ino):
             return asyncio.sleep(0)
-        if not ctx.resets.can_lower(ino) or ends.is_deferred(ino):
-            self._notifier.files.require_certain_end(ino, read.fh)
+        files = ctx.operations.io
+        if ends.is_end_accepted(ino, offset, length, is_overtaken=is_overtaken) and files.size_for_writers(ino) is None:
             return None
-        if (
-            ends.is_end_accepted(ino, offset, length, is_overtaken=is_overtaken)
-            and ctx.operations.io.size_for_writers(ino) is None
-        ):
-            return None
-        pages = range(offset, offset + read.size)
-        return ctx.resets.hold_read(
-            unique, ino, pages, end, lambda: any(map(_may_lock_page, self._pending_of(ino, Opcode.WRITE)))
-        )
+        if ctx.resets.can_resize(ino) and not ends.is_deferred(ino):
+            return ctx.resets.hold_read(unique, ino, end)
+        self._notifier.files.require_certain_end(ino, read.fh, files.cached_writers(ino))
+        return None
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -575,6 +573,8 @@ class KernelDriver:
         resets = self._ctx.resets
         if route.opcode == Opcode.LOOKUP and (resets.is_under_way(value.ino) or resets.has_name(request.name)):
             return False
+        if resets.is_child(ino, caller.pid):
+            return False
         # The value may become stale during the wait, so the kernel must not cache it.
         self._answer_later(unique, route, ino, request, caller, _return_after(dropped, value), self._ctx.uncacheable())
         return True
@@ -583,44 +583,21 @@ class KernelDriver:
         """Delay an answer whose size could let a reader see padding (last_pages.py). Returns whether it is delayed."""
         ctx, opcode, new_size = self._ctx, route.opcode, NEW_SIZES.get(route.opcode)
         file, size = (0, 0) if new_size is None else new_size(ctx, ino, request, value)
-        if file not in self._followed:
+        if file not in self._followed or ctx.resets.is_child(file, caller.pid):
             return False
         if opcode in _REPEATABLE and self._last_pages.has_shrunk(file, size):
             self._notifier.void_answers(file)
             return False
-        if locks_page := opcode == Opcode.WRITE and _may_lock_page(request):
+        if opcode == Opcode.WRITE and _may_lock_page(request):
             self._last_pages.drop_beside_write(ino, size - 1, self._notifier.drop_written)
         locks_inode = opcode == Opcode.SETATTR and sets_size(request)
-        wait = self._last_pages.before_size(file, size, locks_inode=locks_inode, locks_page=locks_page)
-        is_uncached_write = opcode == Opcode.WRITE and not locks_page
-        if wait is None and is_uncached_write and self._last_pages.blocks_write(ino, range(request.offset, size)):
-            wait = functools.partial(asyncio.sleep, file_ends.POLL_S)
-        if wait is None:
+        if (wait := self._last_pages.before_size(file, size, locks_inode=locks_inode)) is None:
             return False
-        if opcode == Opcode.WRITE and self._followed[ino].lowerings:
-            self._release_pages(ino, monotonic() - self._followed[ino].lowered_s)
         if opcode == Opcode.LOOKUP and ctx.resets.is_under_way(file):  # it may hold the lock that the child needs
             self._notifier.void_answers(file)
             return False
         self._answer_later(unique, route, ino, request, caller, _call_async(lambda: value, after=wait()), ctx.uncacheable())
         return True
-
-    def _release_pages(self, ino: int, lowered_for_s: float) -> None:
-        """End the READs that block a child, which has lowered the size, and for which a WRITE waits.
-
-        They may be waiting for the end of that write, because their data takes a commit (keelfs/client/data/append_call.py).
-        """
-        size = self._old_sizes.get(ino, 0)
-        for unique, (_, route, read_ino, read, caller, *_) in list(self._pending.items()):
-            if read_ino != ino or route.opcode != Opcode.READ or read.is_direct:
-                continue
-            if read.offset >= size and lowered_for_s >= 0:
-                self._abandoned[unique] = self._pending.pop(unique)
-                self._send(unique, route, ino, read, caller.pid, (), route.encode(self._ctx, unique, ino, read, ()))
-                if self._meter is not None:
-                    self._meter.end(unique, monotonic(), (), 0)
-            elif read.offset + read.size > size and lowered_for_s >= ROOT_LOCKED_S:
-                self._release_caller(unique, errno.ESTALE)
 
     # --- answers
 
@@ -667,21 +644,27 @@ class KernelDriver:
         last_pages = self._last_pages
         if opcode in _HAS_ATTRIBUTES and value is not None:
             attr = value[0] if opcode == Opcode.CREATE else value
-            is_of_child = opcode == Opcode.LOOKUP and self._ctx.resets.has_name(request.name)
+            is_of_child = (
+                self._ctx.resets.has_name(request.name) if opcode == Opcode.LOOKUP else self._ctx.resets.is_child(ino, pid)
+            )
             if attr.ino in self._followed and not is_of_child:
-                thread = request.mtime_nsec if opcode == Opcode.SETATTR and is_reset(request) else pid
+                thread = (opcode == Opcode.SETATTR and is_reset(request) and request.mtime_nsec) or pid
                 # A READ that waits for a smaller size cannot know whether an answer has set it. So leave that to a reset.
                 may_lower = self._may_precede_write(opcode, request) or not self._ctx.resets.needs_reset(attr.ino)
                 last_pages.note_attributes(
-                    attr.ino, size_of(attr), thread, is_certain=opcode not in _REPEATABLE, may_lower=may_lower
+                    attr.ino,
+                    size_of(attr),
+                    thread,
+                    is_certain=opcode not in _REPEATABLE,
+                    may_lower=may_lower,
+                    is_locked=opcode == Opcode.SETATTR,
                 )
         if ino not in self._followed:
             return
         if opcode == Opcode.WRITE and not request.write_flags & p.WRITE_CACHE:
-            dropped = range(0) if _may_lock_page(request) else range(request.offset, request.offset + value)
-            self._notifier.files.note_written(ino, pid, dropped)
+            self._notifier.files.note_written(ino, pid, drops_pages=not _may_lock_page(request))
         elif opcode == Opcode.GETATTR and request.getattr_flags & p.GETATTR_FH and reads_pages(flags_of(request.fh)):
-            last_pages.note_reader(ino, pid, request.fh, is_at_end=True)
+            last_pages.note_reader(ino, pid, request.fh)
         elif opcode == Opcode.READ and not request.is_direct:
             last_pages.note_reader(ino, pid, request.fh)
             if (length := sum(map(len, value))) < request.size:

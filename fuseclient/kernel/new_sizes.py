@@ -45,6 +45,7 @@ def _end_of_copy(ctx: RouteContext, ino: int, r: codec.CopyFileRange, count: int
 #: By opcode: a function that returns a file, and the size that the answer may give it in the kernel (last_pages.py).
 NEW_SIZES: Final[dict[int, Callable[[RouteContext, int, Any, Any], tuple[int, int]]]] = {
     Opcode.CREATE: lambda ctx, ino, r, created: _size_in(ctx, ino, r, created[0]),
+    Opcode.OPEN: lambda ctx, ino, r, _: (ino if r.flags & os.O_ACCMODE else 0, 0),  # the writes that follow it
     Opcode.LINK: _size_in,
     Opcode.LOOKUP: lambda ctx, ino, r, attr: _size_in(ctx, ino, r, None if ctx.resets.has_name(r.name) else attr),
     Opcode.GETATTR: _size_in,

@@ -24,11 +24,13 @@ import subprocess
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from time import monotonic
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
+from keelfs.client.attr import Attr
+from keelfs.client.files.open_files import UNCACHED_BIT
 from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.file_ends import FileEnds, refusal
 from keelfs.fuseclient.kernel.last_pages import AnsweredWrite, LastPages
@@ -37,6 +39,7 @@ from keelfs.fuseclient.kernel.replies import inval_entry, store
 
 _UNREADABLE: Final = memoryview(mmap.mmap(-1, mmap.PAGESIZE, prot=0))[:1]
 CHILD_TIMEOUT_S: Final = 10.0
+_CHILDREN_MAX: Final = 64
 #: Looks up the path on its standard input, and prints the size that the kernel has cached: statx(2) with AT_FDCWD,
 #: AT_STATX_DONT_SYNC and STATX_SIZE.
 _LOOKUP_PROGRAM: Final = """
@@ -59,6 +62,14 @@ class NotifyChannel(Protocol):
         """Whether the kernel has a request that is not read yet."""
 
     def close(self) -> None: ...
+
+
+class Resets(Protocol):
+    """The part of size_resets.py that the client uses."""
+
+    def can_reset(self, ino: int) -> bool: ...
+    async def reset(self, ino: int) -> bool: ...
+    async def resize(self, ino: int, while_locked: Callable[[], Awaitable[Attr]]) -> None: ...
 
 
 class OpenInodes:
@@ -85,7 +96,8 @@ class OpenInodes:
         self._last_pages = last_pages
         self._drop_name = drop_name
         self._can_raise = True
-        self.resets: Callable[[int], Awaitable[bool]] | None = None  # set by size_resets.py
+        self._children = ThreadPoolExecutor(_CHILDREN_MAX, "child")  # they may wait for other mounts, so they share no pool
+        self.resets: Resets | None = None  # set by size_resets.py
         ends.watch_page = self._watch_page
 
     def follow(self, ino: int, size: int, largest_size: int) -> None:
@@ -102,9 +114,9 @@ class OpenInodes:
     def may_wait_for_read(self, ino: int, end: int) -> bool:
         if any(read.stop > end for read in self._last_pages.reads_of(ino)):
             return True
-        # After its last WRITE, an uncached call drops the pages that it has written. A writer in between two is runnable.
+        # After its last WRITE, an uncached call drops the pages of all its parts. A writer in between two is runnable.
         write = None if (file := self._last_pages.files.get(ino)) is None else file.running_write
-        if write is None or not self._last_pages.shares_page(ino, write.written):
+        if write is None or not (write.drops_pages and self._last_pages.reads_of(ino)):
             return False
         return not (is_busy(write.pid) or self.has_unread_requests())
 
@@ -130,7 +142,14 @@ class OpenInodes:
         return is_raised
 
     async def reset_size(self, ino: int) -> bool:
-        return self.resets is not None and await self.resets(ino)
+        return self.resets is not None and await self.resets.reset(ino)
+
+    def can_reset(self, ino: int) -> bool:
+        return self.resets is not None and self.resets.can_reset(ino)
+
+    async def resize(self, ino: int, while_locked: Callable[[], Awaitable[Attr]]) -> None:
+        if self.resets is not None:
+            await self.resets.resize(ino, while_locked)
 
     def _watch_page(self, ino: int, offset: int) -> asyncio.Future[None] | None:
         """Return a future that completes when the pending READ at `offset` has unlocked its page, or None if that is unsafe.
@@ -151,7 +170,14 @@ class OpenInodes:
             log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
             return None
 
-    async def run_child(self, program: str, ino: int, name: bytes, report: Callable[[bytes], None] | None = None) -> bytes:
+    async def run_child(
+        self,
+        program: str,
+        ino: int,
+        name: bytes,
+        report: Callable[[bytes], None] | None = None,
+        timeout_s: float = CHILD_TIMEOUT_S,
+    ) -> bytes:
         """Run a Python program whose input is a path to the file, which ends in the secret `name`. Returns its output.
 
         `report` gets the first line at once. Raises OSError or SubprocessError.
@@ -163,29 +189,42 @@ class OpenInodes:
         self.aliases[name] = ino
         try:
             loop = asyncio.get_running_loop()
-            return await asyncio.to_thread(_run, command, path, lambda line: report and loop.call_soon_threadsafe(report, line))
+            return await loop.run_in_executor(
+                self._children, _run, command, path, timeout_s, lambda line: report and loop.call_soon_threadsafe(report, line)
+            )
         finally:
             del self.aliases[name]
             self._drop_name(name)
 
-    def note_written(self, ino: int, pid: int, written: range) -> None:
+    def note_written(self, ino: int, pid: int, *, drops_pages: bool) -> None:
         """Record the answer to a WRITE, and find out when its call ends."""
         if (file := self._last_pages.files.get(ino)) is not None:
             key = (ino, "written")  # `start_barrier` would mistake a barrier that has not begun for a blocked one
             self.barriers.put(key, _barrier(ino))
             ended, file.locked_byte = self.barriers.dropped(key), None
-            file.write = None if ended is None else AnsweredWrite(pid, monotonic(), written, ended)
+            file.write = None if ended is None else AnsweredWrite(pid, drops_pages, ended)
 
-    def require_certain_end(self, ino: int, fh: int) -> None:
+    def require_certain_end(self, ino: int, fh: int, cached_writers: int) -> None:
         """Refuse a short READ if a write could keep the kernel from taking its end, or restore the old size afterwards.
 
-        The kernel ignores the end during a cached append (fuse_read_update_size), which another handle can begin at any time.
+        The kernel ignores the end during a cached write (fuse_read_update_size), which another handle can begin unasked.
         """
-        if (file := self._last_pages.files.get(ino)) is None:
-            return
-        may_append = any(appends for other, appends in file.cached_writers.items() if other != fh)
-        if may_append or file.running_write is not None or (file.cached_writers and self.start_barrier(ino) is not None):
+        file, can_write = self._last_pages.files.get(ino), bool(cached_writers and fh & os.O_ACCMODE and not fh & UNCACHED_BIT)
+        is_writing = (file is not None and file.running_write is not None) or (
+            can_write and self.start_barrier(ino) is not None
+        )
+        if is_writing or cached_writers > can_write:
             raise refusal()
+
+    def drop_pages(self, ino: int, start: int, end: int) -> None:
+        self._last_pages.drop_now(ino, start, end - start)
+
+    def refuse_pages_until(self, ino: int, end_of_call: asyncio.Future[None] | None) -> None:
+        if (file := self._last_pages.files.get(ino)) is not None:
+            file.exposure = end_of_call
+
+    def void_answers(self, ino: int) -> None:
+        self._last_pages.void(ino)
 
     def has_write(self, ino: int) -> bool:
         return self._last_pages.has_write(ino)
@@ -225,12 +264,12 @@ def _barrier(ino: int) -> bytes:
     return inval_entry(ino, b"/", 0)  # no entry of a directory has this name
 
 
-def _run(command: list[str], path: bytes, on_line: Callable[[bytes], object]) -> bytes:
-    """Run a child, which prints at most one line. It is killed after CHILD_TIMEOUT_S. Raises OSError or SubprocessError."""
+def _run(command: list[str], path: bytes, timeout_s: float, on_line: Callable[[bytes], object]) -> bytes:
+    """Run a child, which prints at most one line. It is killed after the timeout. Raises OSError or SubprocessError."""
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
         assert child.stdin is not None
         assert child.stdout is not None
-        timeout = threading.Timer(CHILD_TIMEOUT_S, child.kill)
+        timeout = threading.Timer(timeout_s, child.kill)
         timeout.start()
         try:
             with contextlib.suppress(BrokenPipeError), child.stdin:

@@ -154,6 +154,10 @@ class RouteContext:
         """Whether `KernelNotifier.has_old_acls` can be true for any inode."""
         return self.notifier.has_inherited or (bool(self.notifier.old_acls) and self.operations.acl)
 
+    def replies_about(self, ino: int) -> Replies:
+        """Return the encoder for attributes. Each read that reaches a followed file's end must ask (last_pages.py)."""
+        return self._uncached if ino in self.followed else self.replies
+
     def replies_in(self, directory: int) -> Replies:
         """Return the encoder for replies with names in this directory.
 
@@ -185,7 +189,6 @@ class RouteContext:
     def close(self, ino: int, fh: int) -> None:
         """Release a file handle."""
         self.programs.closed(fh)
-        self.last_pages.note_closed(ino, fh)
         self.operations.locks.release(ino, fh)
 
 
@@ -220,7 +223,7 @@ def _lookup(ctx: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return ctx.operations.attributes.getattr(ino, None)
     if ctx.aliases and ctx.resets.has_name(r.name):
-        return ctx.resets.look_up(ctx.aliases[r.name], r.name)
+        return ctx.resets.look_up(ctx.aliases[r.name], r.name, caller.pid)
     if ctx.aliases and r.name in ctx.aliases:  # this lookup only corrects the size of a file (open_inodes.py)
         return ctx.operations.attributes.getattr(ctx.aliases[r.name], None)
     # This caller's last lookup could not drop the former name of a moved directory. The kernel then retries once, and this
@@ -370,7 +373,7 @@ def _getattr(ctx: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> A
     # This may be the permission check of a path walk, which would go on to use an outdated name (gates.py).
     if ino in ctx.gated and ctx.dentries.has_cached(ino):
         return _getattr_at_gate(ctx, ino, caller)
-    answer = ctx.resets.getattr(ino, None)
+    answer = ctx.resets.getattr(ino, None, caller.pid)
     # This may be the last check before execve(2) applies the set-id bits. It must fail if a write has cleared them since the
     # open, or the modified program would run with privileges (programs.py).
     return _require_set_id(answer) if ctx.programs and ctx.programs.take_exec_check(ino, caller.pid) else answer
@@ -418,7 +421,8 @@ async def _truncate_if_asked(ctx: RouteContext, ino: int, r: codec.SetAttr, call
 def _setattr(ctx: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     ctx.last_pages.note_locked(ino)
     if is_reset(r):
-        ctx.cuts.begin(ino, r.mtime_nsec)
+        ctx.operations.io.end_call(ino)
+        ctx.cuts.begin(ino, r.mtime_nsec or caller.pid)
         return ctx.resets.answer_setattr(ino)
     if r.valid & FATTR_SIZE and r.valid & p.FATTR_FH:
         # This may be the kernel's own truncation after a failed write, which would cut off the appends of other mounts.
@@ -466,8 +470,6 @@ def _access(ctx: RouteContext, ino: int, r: codec.Access, caller: Caller) -> Any
 
 
 def _getxattr(ctx: RouteContext, ino: int, r: codec.GetXattr, caller: Caller) -> Any:
-    if ino in ctx.followed and r.name == b"security.capability":
-        return ctx.resets.getxattr_before_write(ino, r.name, caller)
     return ctx.operations.attributes.getxattr(ino, r.name, caller)
 
 
@@ -523,7 +525,7 @@ def _write(ctx: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
         kill_priv = bool(r.write_flags & _KILL_PRIV_FLAGS) or _clears_set_id(ctx, ino, caller)
         written = ctx.operations.io.write(ino, r.fh, r.offset, data, kill_priv, r.mode, caller.pid)
     if ino in ctx.followed and not r.write_flags & p.WRITE_CACHE:
-        ctx.last_pages.note_write(ino, r.fh, r.mode)
+        ctx.last_pages.note_locked(ino)
     if r.mode & os.O_APPEND and (ino in ctx.notifier.ends.old_sizes or not isinstance(written, int)):
         return ctx.resets.finish_append(ino, r.offset, written)
     return written
@@ -635,7 +637,7 @@ def _register_entry(ctx: RouteContext, parent: int, name: bytes, attr: Attr) -> 
     # Check the ACLs before adding the node. `has_old_acls` detects an inode from an earlier worker only while `ctx.nodes` lacks
     # it.
     has_old_acls = ctx.may_have_old_acls and ctx.notifier.has_old_acls(attr.ino)
-    encoder = (ctx.uncacheable() if has_old_acls else ctx).replies_in(parent)
+    encoder = (ctx.uncacheable() if has_old_acls or attr.ino in ctx.followed else ctx).replies_in(parent)
     # The notifier skips inodes and names that are missing from these tables, so their changes would never reach the kernel.
     ctx.nodes.add(attr.ino)
     if ctx.nodes.is_exact and name not in _PSEUDO_NAMES:
@@ -722,7 +724,7 @@ def _renamed(ctx: RouteContext, unique: int, ino: int, r: codec.Rename, value: N
 def _attr(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if ctx.pages.busy:
         ctx.notifier.void_if_dropping(attr.ino)
-    return ctx.replies.attr(unique, attr)
+    return ctx.replies_about(attr.ino).attr(unique, attr)
 
 
 def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
@@ -744,7 +746,7 @@ def _setattr_reply(ctx: RouteContext, unique: int, ino: int, r: codec.SetAttr, a
 def _statx_reply(ctx: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if ctx.pages.busy:
         ctx.notifier.void_if_dropping(attr.ino)
-    return ctx.replies.statx(unique, attr)
+    return ctx.replies_about(attr.ino).statx(unique, attr)
 
 
 def _inode_flags(ctx: RouteContext, unique: int, ino: int, r: codec.Ioctl, flags: int) -> Reply:

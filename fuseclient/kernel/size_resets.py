@@ -3,13 +3,14 @@
 No notification can lower the size, and a short READ does so only if nothing has overtaken it (file_ends.py). So child processes
 make system calls on a secret name of the file (open_inodes.py), whose answers have the size. There are two kinds:
 
-- A *reset* is for appenders. Each append restores the old size, because it ends at the kernel's offset plus its length
+- A *reset* is for files with writers. Each append restores the old size, because it ends at the kernel's offset plus its length
   (fuse_write_update_attr). Only SETATTR is ordered with the writes: its caller locks the inode, and takes the size from the
-  answer. So the child calls utime(2), with times that the driver recognizes and does not store. Short READs treat that as a
-  truncation (own_cuts.py). Beside cached appends, resets also raise the size (keelfs/client/files/kernel_file.py).
-- A *lowering* is for a short READ that ends below the kernel's size (last_pages.py). It must not need the inode's lock, whose
-  holder may be waiting for the READ's page. So the child looks the name up, and reports the size that the kernel then has.
-  Nothing raises the size until the child has ended.
+  answer. So the child sets times that the driver recognizes and does not store. Short READs treat that as a truncation
+  (own_cuts.py). For a followed file, the reset begins before the other mount's truncation (keelfs/client/files/following.py).
+  Beside cached appends, resets also raise the size (keelfs/client/files/kernel_file.py).
+- A *lowering* is for a short READ that ends below the size of a file without writers (last_pages.py). It needs neither a
+  permission nor a lock. The child looks the name up, and reports the size that the kernel then has. Until it has ended, nothing
+  raises the size, and no writer's open returns.
 
 A child's first lookup needs the lock of the mount's root. A rename or an unlink may hold that while it waits for the inode's
 lock. So whatever keeps the inode locked does not wait long for the lookup.
@@ -19,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import math
 import os
 import secrets
 import subprocess
@@ -33,21 +33,28 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import Attr, size_of, with_size
 from keelfs.client.files.open_files import flags_of, reads_pages
-from keelfs.client.operations import FATTR_SIZE, Caller, Operations
+from keelfs.client.operations import FATTR_SIZE, Operations
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.file_ends import DEFER_S, POLL_S, refusal
-from keelfs.fuseclient.kernel.last_pages import FollowedFile, wait_until_has_run
+from keelfs.fuseclient.kernel.last_pages import FollowedFile
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.open_inodes import CHILD_TIMEOUT_S
 from keelfs.fuseclient.kernel.protocol import ROOT_ID
+from keelfs.protos.lease_times import ANNOUNCED_S
 
 #: The access time that marks a reset, in seconds and nanoseconds. It is constant, so that it works after a takeover.
 _MARK: Final = (7, 618_033_988)
+#: Only the owner may set the times. Any other writer truncates the file to this size, which no file can have.
+_MARK_BYTES: Final = (1 << 63) - _MARK[1]
 #: The modification time is the child's process ID, which the kernel may not show to a pod's mount.
 _RESET_PROGRAM: Final = f"""
 import os, sys
+path = sys.stdin.buffer.read()
 try:
-    os.utime(sys.stdin.buffer.read(), ns=({_MARK[0] * 10**9 + _MARK[1]}, os.getpid()))
+    try:
+        os.utime(path, ns=({_MARK[0] * 10**9 + _MARK[1]}, os.getpid()))
+    except PermissionError:
+        os.truncate(path, {_MARK_BYTES})
 except OSError as error:
     sys.exit(error.errno)
 """
@@ -85,17 +92,15 @@ running.acquire()
 _TRANSIENT_ERRNOS: Final = frozenset((errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EINTR, errno.EIO))
 #: Stands for a handle that cannot read. Attributes for a reader may wait for a page drop, which the READs block.
 _FOR_A_WRITER: Final = os.O_WRONLY
-#: How long the root must stay locked to count as a deadlock. The kernel does not say what the lock's holder waits for.
-ROOT_LOCKED_S: Final = 1.0
+#: How long a child must wait for a lock to count as a deadlock. The kernel does not say what the lock's holder waits for.
+LOCKED_S: Final = 1.0
 _HELD_MAX: Final = 1024
-#: When a READ gives way to a cached write that may be waiting for any page.
-_IN_PLACE_S: Final = 3.0
 
 log = get_logger(__name__)
 
 
 def is_reset(request: codec.SetAttr) -> bool:
-    return (request.atime, request.atime_nsec) == _MARK
+    return (request.atime, request.atime_nsec) == _MARK or request.size == _MARK_BYTES
 
 
 def sets_size(r: codec.SetAttr) -> bool:
@@ -113,10 +118,11 @@ def _is_transient(failure: Exception) -> bool:
 class _Child:
     is_lowering: bool
     name: bytes = field(default_factory=lambda: secrets.token_hex(16).encode())
+    pid: int = 0  # as the kernel names it, once it has looked the name up
     lookups: int = 0
-    has_ended: bool = False
+    ended: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    while_locked: Callable[[], Awaitable[Attr]] | None = None  # of a reset for another mount's truncation
     has_failed: bool = False
-    size: int = 0  # the report of a lowering
 
 
 class SizeResets:
@@ -129,15 +135,23 @@ class SizeResets:
         self._operations = operations
         self._resets: dict[int, _Child] = {}
         self._lowerings: dict[int, _Child] = {}
-        self._cannot_reset: set[int] = set()  # the child may not set the file's times, or
+        self.awaiting_truncation: set[int] = set()  # a reset has the lock, and another mount may now truncate the file
+        self._cannot_reset: set[int] = set()  # the child may not write the file, or
         self._cannot_lower: set[int] = set()  # it cannot even reach the mountpoint
         self._children: dict[bytes, _Child] = {}  # the running ones, by name
         self._held: BoundedMap[int, float] = BoundedMap(_HELD_MAX)  # the deadlines of READs, by request number
         self._tasks = BackgroundTasks()
-        self._files.resets = self._reset
+        self._files.resets = self
 
     def has_name(self, name: bytes) -> bool:
         return name in self._children
+
+    def is_child(self, ino: int, pid: int) -> bool:
+        """Whether a request is from the child of a reset. It must not wait for what waits for the reset."""
+        return pid != 0 and (reset := self._resets.get(ino)) is not None and reset.pid == pid
+
+    def can_reset(self, ino: int) -> bool:
+        return bool(self._files.mountpoint) and ino not in self._cannot_reset
 
     def can_lower(self, ino: int) -> bool:
         return bool(self._files.mountpoint) and ino not in self._cannot_lower
@@ -149,7 +163,7 @@ class SizeResets:
         self._cannot_reset.difference_update(inodes)
         self._cannot_lower.difference_update(inodes)
 
-    async def look_up(self, ino: int, name: bytes) -> Attr | None:
+    async def look_up(self, ino: int, name: bytes, pid: int) -> Attr | None:
         """Answer the lookup of a child's secret name. The kernel must not cache the answer.
 
         A reset's name ends with the SETATTR, because inotify then reports it to everyone who watches the mount's root.
@@ -157,19 +171,40 @@ class SizeResets:
         child = self._children[name]
         if not child.is_lowering and self._resets.get(ino) is not child:
             return None
+        child.pid = pid
         child.lookups += 1
+        if not (child.is_lowering or pid) and child.lookups > 1:
+            return None  # it is about to truncate, and `getattr` could not recognize the permission check for that
         if child.is_lowering and child.lookups > 1:
-            is_futile = child.lookups > 2 and self._may_be_in_cached_write(ino)
-            return None if is_futile else await self._with_safe_size(ino)
+            return await self._with_safe_size(ino)
+        return await self._without_effect(ino)
+
+    async def _without_effect(self, ino: int) -> Attr:
         self._notifier.void_answers(ino)  # with a smaller size, the child would wait for the READs' pages
         return await result_of(self._operations.attributes.getattr(ino, _FOR_A_WRITER))
 
-    def answer_setattr(self, ino: int) -> Awaitable[Attr]:
-        self._resets.pop(ino, None)
-        return self._with_safe_size(ino)
+    async def answer_setattr(self, ino: int) -> Attr:
+        reset = self._resets.pop(ino, None)
+        if reset is None or reset.while_locked is None:
+            return await self._with_safe_size(ino)
+        self.awaiting_truncation.add(ino)
+        try:
+            attr = await reset.while_locked()
+        finally:
+            self.awaiting_truncation.discard(ino)
+        return await self._with_safe_size(ino, attr)
 
-    def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
+    async def resize(self, ino: int, while_locked: Callable[[], Awaitable[Attr]]) -> None:
+        """Make a reset whose attributes come from `while_locked`."""
+        if self.can_reset(ino):
+            reset = self._start_reset(ino)
+            reset.while_locked = while_locked
+            await asyncio.wait([reset.ended])
+
+    def getattr(self, ino: int, fh: int | None, pid: int = 0) -> Attr | Awaitable[Attr]:
         """Answer a GETATTR or a STATX."""
+        if self._resets and self.is_child(ino, pid):
+            return self._without_effect(ino)
         if ino in self._last_pages.files and (fh is None or reads_pages(flags_of(fh))):
             return self._getattr_for_reader(ino, fh)
         return self._operations.attributes.getattr(ino, fh)
@@ -179,45 +214,35 @@ class SizeResets:
         await result_of(self._operations.check_lease())  # the lease may have expired during the wait
         return await result_of(self.getattr(ino, fh))
 
-    async def getxattr_before_write(self, ino: int, name: bytes, caller: Caller) -> bytes:
-        """Answer the GETXATTR that the kernel may send before a cached write to a followed file."""
-        if self._operations.io.has_cached_writer(ino):
-            self._last_pages.note_locked(ino)
-        try:
-            return await result_of(self._operations.attributes.getxattr(ino, name, caller))
-        finally:
-            await self._last_pages.wait_for_last_page(ino)
-
     async def _getattr_for_reader(self, ino: int, fh: int | None) -> Attr:
         """Return a followed file's attributes. If it is shorter than the kernel's size and has writers, wait for a reset.
 
         Followers then stay away from the old last page. A READ of it could block the next append, and so the reset.
         """
         attr: Attr = await result_of(self._operations.attributes.getattr(ino, fh))
-        if fh is not None and (file := self._last_pages.files.get(ino)) and (write := file.running_write) and write.written:
-            await asyncio.wait([write.ended], timeout=DEFER_S)  # see LastPages.blocks_write
+        if fh is not None and (file := self._last_pages.files.get(ino)) and (write := file.running_write) and write.drops_pages:
+            await asyncio.wait([write.ended], timeout=DEFER_S)  # the writer would wait for the reader's page
             attr = await result_of(self._operations.attributes.getattr(ino, fh))
         if not self.needs_reset(ino) or ((fh or 0) & os.O_ACCMODE and self._files.start_barrier(ino) is not None):
             return attr  # the latter may be a writer's lseek(2), which has the lock that the reset needs
-        await self._reset(ino)
+        await self.reset(ino)
         await result_of(self._operations.check_lease())  # the lease may have expired during the wait
         return await result_of(self._operations.attributes.getattr(ino, fh))
 
-    async def _reset(self, ino: int) -> bool:
+    async def reset(self, ino: int) -> bool:
         """Wait for a reset of a followed file, but not for long, because the caller itself may have locked the inode.
 
         Returns whether it has succeeded.
         """
-        if ino not in self._last_pages.files or ino in self._cannot_reset:
+        if ino not in self._last_pages.files or not self.can_reset(ino):
             return False
-        reset, until_s = self._start_reset(ino), monotonic() + ROOT_LOCKED_S
-        while not reset.has_ended and monotonic() < until_s:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
-        return reset.has_ended and not reset.has_failed
+        reset = self._start_reset(ino)
+        await asyncio.wait([reset.ended], timeout=LOCKED_S)
+        return reset.ended.done() and not reset.has_failed
 
     def needs_reset(self, ino: int) -> bool:
         """Whether a followed file has writers, and its size in the kernel may be too large."""
-        if ino not in self._last_pages.files or ino in self._cannot_reset:
+        if ino not in self._last_pages.files or not self.can_reset(ino):
             return False
         size = self._operations.io.size_for_writers(ino)
         return ino in self._resets or (size is not None and size < self._notifier.ends.old_sizes.get(ino, 0))
@@ -228,8 +253,8 @@ class SizeResets:
             self._tasks.start(self._run(ino, reset, _RESET_PROGRAM))
         return reset
 
-    async def _with_safe_size(self, ino: int) -> Attr:
-        attr: Attr = await result_of(self._operations.attributes.getattr(ino, _FOR_A_WRITER))
+    async def _with_safe_size(self, ino: int, attr: Attr | None = None) -> Attr:
+        attr = attr or await result_of(self._operations.attributes.getattr(ino, _FOR_A_WRITER))
         await self._last_pages.wait_for_size(ino, self._last_pages.safe_size(ino, size_of(attr)), locks_inode=True)
         size = self._last_pages.safe_size(ino, size_of(attr))
         self._operations.io.note_smaller_size(ino, size)
@@ -251,14 +276,21 @@ class SizeResets:
         count = await result_of(written)
         size = self._operations.io.size_for_writers(ino)
         is_beyond = size is not None and offset + count > size and ino in self._notifier.ends.old_sizes
-        if is_beyond and ino not in self._cannot_reset:
+        if is_beyond and self.can_reset(ino):
             reset, until_s = self._start_reset(ino), monotonic() + DEFER_S
             while self._resets.get(ino) is reset and not reset.lookups and monotonic() < until_s:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
         return count
 
-    async def hold_read(self, unique: int, ino: int, pages: range, end: int, has_cached_write: Callable[[], bool]) -> None:
-        """Wait until the kernel's size has been lowered to `end`, or that has been tried. The READ must then run again.
+    def can_resize(self, ino: int) -> bool:
+        """Whether `hold_read` may succeed."""
+        return self.can_reset(ino) if self._has_writers(ino) else self.can_lower(ino)
+
+    def _has_writers(self, ino: int) -> bool:
+        return self._operations.io.size_for_writers(ino) is not None
+
+    async def hold_read(self, unique: int, ino: int, end: int) -> None:
+        """Wait for a child that lowers the kernel's size to `end`. The READ must then run again.
 
         Raises FsError if the READ must release its page, because the child has failed or cannot succeed before that. Whatever
         the READ waits for may be waiting for that page. So all its waits together end after CHILD_TIMEOUT_S.
@@ -268,73 +300,35 @@ class SizeResets:
             self._held.put(unique, deadline_s := monotonic() + CHILD_TIMEOUT_S)
         if monotonic() >= deadline_s:
             raise refusal()
-        if (child := self._lowerings.get(ino)) is None:
-            if await self._let_write_pass(ino, pages, file, has_cached_write):
-                return
-            child = self._lowerings[ino] = _Child(is_lowering=True)
-            file.lowerings += 1
-            file.lowered_s = math.inf
-            self._tasks.start(self._lower(ino, child, file, end))
+        if self._has_writers(ino):
+            running, child = self._resets, self._start_reset(ino)
+        elif file.raises and ino not in self._lowerings:
+            await asyncio.sleep(POLL_S)
+            return
+        else:
+            running, child = self._lowerings, self._lowerings.get(ino) or self._start_lowering(ino, file, end)
         unlocked_s = monotonic() + DEFER_S
-        while self._lowerings.get(ino) is child:
-            if child.lookups or (monotonic() > unlocked_s and self._files.start_barrier(ROOT_ID) is None):
+        while running.get(ino) is child:
+            lock = ino if child.lookups else ROOT_ID  # the one that the child needs next
+            if (child.is_lowering and child.lookups) or (monotonic() > unlocked_s and self._files.start_barrier(lock) is None):
                 unlocked_s = monotonic()
-            if monotonic() >= min(unlocked_s + ROOT_LOCKED_S, deadline_s):
+            if monotonic() >= min(unlocked_s + LOCKED_S, deadline_s):
                 raise refusal()
             await asyncio.sleep(POLL_S)
-        if child.has_failed and self.can_lower(ino):
+        if child.has_failed and self.can_resize(ino):
             raise refusal()
-        # A cached write that neither ends nor arrives is waiting for the READ's page.
-        writes, until_s = file.writes, monotonic() + DEFER_S
-        while child.size > end and file.writes == writes and not has_cached_write() and self._may_be_in_cached_write(ino):
-            if monotonic() >= until_s:
-                # An append needs the page at the kernel's size. A write in place may need any page.
-                if child.size in pages or monotonic() > deadline_s - CHILD_TIMEOUT_S + _IN_PLACE_S:
-                    raise refusal()
-                return
-            await asyncio.sleep(POLL_S)
 
-    async def _let_write_pass(self, ino: int, pages: range, file: FollowedFile, has_cached_write: Callable[[], bool]) -> bool:
-        """Wait for a write or a larger size, during which no child may begin. Returns whether it has waited.
-
-        Raises FsError if the write seems to wait for a READ.
-        """
-        if file.raises:
-            await asyncio.sleep(POLL_S)
-            return True
-        writes, until_s = file.writes, monotonic() + ROOT_LOCKED_S
-        if has_cached_write():  # the kernel would ignore the child's lookups
-            while has_cached_write() and file.writes == writes and monotonic() < until_s:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_S)
-            if has_cached_write() and file.writes == writes and file.cut is not None and file.cut.size in pages:
-                raise refusal()
-            return True
-        if (write := file.running_write) is None:
-            return False
-        await wait_until_has_run(write.pid, write.answered_s + DEFER_S, lambda: file.running_write is not write)
-        until_s = monotonic() + DEFER_S
-        while file.running_write is write and self._last_pages.shares_page(ino, write.written):
-            if monotonic() >= until_s:
-                if pages.start < write.written.stop and write.written.start < pages.stop:
-                    raise refusal()
-                return True
-            await asyncio.sleep(POLL_S)
-        if file.write is write:
-            await wait_until_has_run(write.pid, monotonic() + DEFER_S, lambda: file.running_write is not write)
-        if file.write is write:  # it has ended, and the next call has the lock
-            file.write = None
-        return True
-
-    def _may_be_in_cached_write(self, ino: int) -> bool:
-        """During such a write, the kernel ignores the sizes in lookups if it extends the file (FUSE_I_SIZE_UNSTABLE)."""
-        return self._operations.io.has_cached_writer(ino) and self._files.start_barrier(ino) is not None
+    def _start_lowering(self, ino: int, file: FollowedFile, end: int) -> _Child:
+        child = self._lowerings[ino] = _Child(is_lowering=True)
+        file.lowerings += 1
+        self._tasks.start(self._lower(ino, child, file, end))
+        return child
 
     async def _lower(self, ino: int, child: _Child, file: FollowedFile, end: int) -> None:
         def report(line: bytes) -> None:
             if self._lowerings.get(ino) is child and len(sizes := line.split()) == 2:
                 old_size, size = map(int, sizes)
                 del self._lowerings[ino]
-                child.size, file.lowered_s = size, monotonic()
                 self._notifier.ends.old_sizes[ino] = max(size, file.largest_sent)
                 if size < old_size:
                     self._last_pages.note_lowered(ino, size)
@@ -349,15 +343,16 @@ class SizeResets:
     async def _run(self, ino: int, child: _Child, program: str, report: Callable[[bytes], None] | None = None) -> None:
         running, impossible = (self._lowerings, self._cannot_lower) if child.is_lowering else (self._resets, self._cannot_reset)
         self._children[child.name] = child
+        timeout_s = CHILD_TIMEOUT_S if child.is_lowering else CHILD_TIMEOUT_S + 2 * ANNOUNCED_S
         try:
-            await self._files.run_child(program, ino, child.name, report)
+            await self._files.run_child(program, ino, child.name, report, timeout_s)
         except (OSError, subprocess.SubprocessError, RuntimeError) as failure:  # the last if no thread can start
             log.debug("the kernel could not be given the size of a shortened file", why=str(failure))
             if running.get(ino) is child and not _is_transient(failure):
                 impossible.add(ino)
         finally:
             del self._children[child.name]
-            child.has_ended = True
+            child.ended.set_result(None)
             if running.get(ino) is child:
                 child.has_failed = True
                 del running[ino]

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from keelfs.base.buffers import Buffer
@@ -139,7 +139,7 @@ class LockRange(NamedTuple):
 
 
 class KernelFiles(Protocol):
-    """Controls the kernel's state of open files. Only `reset_size` and `reload_size` wait for requests. Sizes are in bytes.
+    """Controls the kernel's state of open files. Only the coroutines wait for requests. Sizes are in bytes.
 
     A *barrier* waits in the kernel until the system call that has locked the inode, such as write(2), has ended.
     """
@@ -184,6 +184,21 @@ class KernelFiles(Protocol):
 
     async def reset_size(self, ino: int) -> bool:
         """Give the kernel a followed file's size between two writes, which is slow. Returns False if that is impossible."""
+
+    def drop_pages(self, ino: int, start: int, end: int) -> None:
+        """Drop the pages of these bytes, as far as that needs no wait."""
+
+    def refuse_pages_until(self, ino: int, end_of_call: asyncio.Future[None] | None) -> None:
+        """Fail the READs that would fill a followed file's pages, until a barrier has ended."""
+
+    def void_answers(self, ino: int) -> None:
+        """Make the kernel ignore the attributes in the answers that it has not got yet."""
+
+    def can_reset(self, ino: int) -> bool:
+        """Whether `reset_size` and `resize` may be possible."""
+
+    async def resize(self, ino: int, while_locked: Callable[[], Awaitable[Attr]]) -> None:
+        """Lock the inode as a truncation does, call `while_locked`, and give the kernel its result. Does nothing on failure."""
 
     async def reload_size(self, ino: int) -> int | None:
         """Make the kernel ask for the size, which is slow. Returns the size that it then has, or None if that is impossible."""
@@ -307,8 +322,8 @@ class IoOperations(Protocol):
     def open_size(self, ino: int) -> int | None:
         """Return a file's size on this mount, or None if it is not open."""
 
-    def has_cached_writer(self, ino: int) -> bool:
-        """Whether a handle can write a file through the page cache."""
+    def cached_writers(self, ino: int) -> int:
+        """Return how many handles can write a file through the page cache."""
 
     def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool:
         """Whether a truncation through a handle looks like the one that the kernel makes after a failed direct write."""
@@ -324,6 +339,9 @@ class IoOperations(Protocol):
 
     def forget_size(self, ino: int) -> None:
         """Record that the kernel has not got the answer to a request that may have changed the size."""
+
+    def end_call(self, ino: int) -> None:
+        """Record that a call other than a write has the inode's lock. No flush need wait for the rest of an append then."""
 
     def note_smaller_size(self, ino: int, size: int) -> None:
         """Record that the kernel's size may be only `size`, for example because it has tried to truncate to that."""

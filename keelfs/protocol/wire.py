@@ -107,7 +107,7 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
     if len(raw) > RELEASED_MAX:  # a shorter frame cannot exceed these limits
         if len(frame.withdrawn) > WITHDRAWN_MAX:
             raise FrameError(f"{len(frame.withdrawn)} withdrawn requests in one frame; the limit is {WITHDRAWN_MAX}")
-        written = [*frame.writers.appending, *frame.writers.in_place, *frame.writers.ended]
+        written = [ino for _, inodes in frame.writers.ListFields() for ino in inodes]
         lists = {"released": frame.released, "opened": frame.opened, "returned": frame.returned, "written": written}
         for field, inodes in lists.items():
             if len(inodes) > RELEASED_MAX:

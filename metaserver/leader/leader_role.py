@@ -100,6 +100,7 @@ class LeaderRole:
     def on_stream_ended(self, stream: Stream) -> None:
         self._tables.leases.claims.leave(stream)
         self._tables.writers.drop_stream(stream)
+        self._tables.followers.drop_stream(stream)
 
     def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
         leases, session = self._tables.leases, stream.session

@@ -7,12 +7,14 @@ from typing import Final
 from keelfs.core import machine
 from keelfs.core.cluster import formats
 from keelfs.core.entry import CloseSession, Item, Result, SetLock
+from keelfs.core.model import Mode
 from keelfs.metaserver.lease.overdrafts import Overdrafts
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listed_files
 from keelfs.metaserver.serving.session_tables import SessionTables
+from keelfs.metaserver.session.followers import Followers
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import Sessions
 from keelfs.metaserver.session.streams import Stream
@@ -29,6 +31,7 @@ class LeaderTables(SessionTables):
         self.reservations: Final = Reservations(resources.store, resources.clock, resources.time.steady_ns, self)
         self.overdrafts: Final = Overdrafts(resources.store, self.reservations, resources.time.steady_ns)
         self.writers: Final = Writers(self.open_files)
+        self.followers: Final = Followers(self.open_files, lambda: formats.has_0_6(self._txn))
 
     def drop_session(self, session: int) -> None:
         super().drop_session(session)
@@ -36,6 +39,9 @@ class LeaderTables(SessionTables):
 
     def take_writers(self, stream: Stream, report: meta_pb2.Writers) -> None:
         """Record a mount's writers. Tell the others that have such a file open, because they can open it again unasked."""
+        if stream.ending is not None or (stream.guard is not None and stream.guard.grant.mode is Mode.READ_ONLY):
+            return  # such a client must neither take the cache from others, nor delay them
+        self.followers.take(stream, report)
         for ino, writing in self.writers.take(stream, report):
             for session in self.open_files.sessions_of(ino):
                 if session != stream.session and formats.has_0_6(self._txn):

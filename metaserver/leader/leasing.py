@@ -50,7 +50,13 @@ class Leasing:
         self.losses: Final = Losses(self._txn, leases, writes)
         reservations, ranges = tables.reservations, RangeGrowth(self._txn, tables.reservations)
         self.admission: Final = Admission(
-            self._txn, leases, reservations.unlimited, reservations.owners_unlimited, tables.overdrafts, ranges
+            self._txn,
+            leases,
+            reservations.unlimited,
+            reservations.owners_unlimited,
+            tables.overdrafts,
+            ranges,
+            tables.followers,
         )
         self.held: Final = HeldChanges(
             self._txn, leases, self.admission, tables.reservations, tables.open_files, writes, resources.clock

@@ -8,6 +8,7 @@
 - A change also waits for leaseholders if it may need their *headroom*: the quota that is kept free for their unsent changes,
   one fixed *window* for each leaseholder (headroom.py).
 - A fallocate or copy_range waits for unused quota reservations if it needs their room (range_growth.py).
+- A truncation waits for the mounts that follow its file (session/followers.py).
 - An open waits while a policy's removal of its file is being logged (pending_removals.py).
 - A request whose result aggregates many directories waits for *reports*: the leaseholders write back, but keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
@@ -54,6 +55,7 @@ from keelfs.metaserver.lease.overdrafts import Overdrafts
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
 from keelfs.metaserver.lease.range_growth import RangeGrowth
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey, leasable_through
+from keelfs.metaserver.session.followers import Followers
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
@@ -120,6 +122,7 @@ class Admission:
         owners_unlimited: Container[int],
         overdrafts: Overdrafts,
         ranges: RangeGrowth,
+        followers: Followers,
     ) -> None:
         self._txn = txn
         self._table = table
@@ -128,6 +131,7 @@ class Admission:
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.overdrafts: Final = overdrafts
         self.ranges: Final = ranges
+        self.followers: Final = followers
         self.removals: Final = PendingRemovals()
         self.renames: Final = DirectoryRenames(txn, table)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
@@ -152,6 +156,7 @@ class Admission:
             or table.grace(stream.volume, stream.session)
             or table.claims.any_in(stream.volume)
             or self.removals.active
+            or self.followers
             or self.ranges.concerns(stream)
         ):
             return True
@@ -212,6 +217,8 @@ class Admission:
             return True
         if kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported)):
             return True
+        if kind == "setattr":  # this comes last, because the followers' writes pause from here on
+            return self.followers.defers(stream, request, partial(again, reported))
         return kind in range_growth.KINDS and not reported and self.ranges.defers(stream, request, kind, partial(again, True))
 
     def refusal(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
@@ -565,6 +572,7 @@ class Admission:
 
     def end(self, session: int, seq: int) -> None:
         """Unregister an answered change. If its outcome is unknown, it stays in progress until the client sends it again."""
+        self.followers.end(session, seq)
         change = self._changes.pop((session, seq), None)
         if change is None:
             return

@@ -200,18 +200,22 @@ class LoggedChanges:
         try:
             answer = self._check(session, stream, request, kind, item)
             if answer is not None and not self.writes.is_duplicate(session.id, seq):
-                self.admission.ranges.end(session.id, seq)
-                _answer_without_logging(stream, request, answer)
+                self._drop(stream, request, answer)
                 return
         except FsError as error:
             # Storing the error in `answer` would form a reference cycle with this stack frame, and keep the request in memory.
             if not self.writes.is_duplicate(session.id, seq):
-                self.admission.ranges.end(session.id, seq)
-                _answer_without_logging(stream, request, error)
+                self._drop(stream, request, error)
                 return
         if kind == "rename" and not item.at_ns:
             item = item._replace(incomplete=self.admission.renames.mark(stream, request, self.writes.now_ns))
         self._submit(session, stream, request, kind, raw, item)
+
+    def _drop(self, stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
+        """Answer a change that has passed admission, but is not logged."""
+        self.admission.ranges.end(stream.session, request.seq)
+        self.admission.followers.end(stream.session, request.seq)
+        _answer_without_logging(stream, request, answer)
 
     def _may_be_ahead(self, session: LiveSession, seq: int) -> bool:
         """Whether a session may exceed its limit of unacknowledged results.

@@ -6,7 +6,6 @@ a client cannot affect files that it has no access to. It may arrive before the 
 
 from __future__ import annotations
 
-from keelfs.core.model import Mode
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
@@ -35,8 +34,6 @@ class Writers:
 
     def take(self, stream: Stream, report: meta_pb2.Writers) -> list[tuple[int, Writing.ValueType]]:
         """Record a report. Returns the files that have begun to change in a new way."""
-        if stream.ending is not None or (stream.guard is not None and stream.guard.grant.mode is Mode.READ_ONLY):
-            return []
         inodes, begun = self._by_stream.setdefault(stream, set()), []
         for ino in inodes.intersection(report.ended):
             inodes.remove(ino)

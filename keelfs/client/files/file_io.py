@@ -309,7 +309,10 @@ class FileIo:
                 file.atime_due = True
         file.may_be_mapped |= flags & os.O_ACCMODE == os.O_RDWR
         file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(self._handles.open_file(file, flags), keeps_pages, bool(flags & DIRECT_IO))
+        fh = self._handles.open_file(file, flags)
+        if file.appenders or file.writing == APPENDS or self._writers.elsewhere.get(ino):
+            self._cache.follow(file)  # already now, so that the leader announces even the first truncation
+        return Opened(fh, keeps_pages, bool(flags & DIRECT_IO))
 
     def _bypasses_page_cache(self, file: OpenFile, flags: int, attr: Attr) -> bool:
         """Return whether a new handle gets FOPEN_DIRECT_IO. docs/internals/decisions/0102-appends.md gives the reasons."""
@@ -460,6 +463,8 @@ class FileIo:
             file, count = handle.file, len(data)
             file.note_opened(fh, pid)
             append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)
+            if append and not handle.is_appending:
+                handle.set_appending(True)
             is_slow = (
                 # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
                 file.fixed
@@ -636,8 +641,8 @@ class FileIo:
         file = self._files.get(ino)
         return None if file is None else file.size
 
-    def has_cached_writer(self, ino: int) -> bool:
-        return (file := self._files.get(ino)) is not None and file.cached_writers > 0
+    def cached_writers(self, ino: int) -> int:
+        return 0 if (file := self._files.get(ino)) is None else file.cached_writers
 
     def note_extended(self, ino: int, end: int) -> None:
         file = self._files.get(ino)
@@ -653,6 +658,10 @@ class FileIo:
         file = self._files.get(ino)
         if file is not None and file.in_kernel is not None:
             file.in_kernel.forget_size()
+
+    def end_call(self, ino: int) -> None:
+        if (file := self._files.get(ino)) is not None:
+            file.end_call()
 
     def note_smaller_size(self, ino: int, size: int) -> None:
         file = self._files.get(ino)

@@ -211,7 +211,9 @@ class FileTable:
         file.note_opened(fh)
         if not handle.writable:
             return None
-        self._writers.end(file)
+        handle.set_appending(False)
+        if not file.unclosed_appenders:
+            self._writers.end(file)
         if handle.losses == file.losses and (not file.dirty or file.unlinked):
             return self._closing(file, handle)
         return self._publish_closed(file, handle)
@@ -278,9 +280,7 @@ class FileTable:
             file = handle.file
             file.note_opened(fh)
             handle.close()
-            if file.is_followed and file.in_kernel is not None and not file.has_page_readers:
-                file.is_followed = False
-                file.in_kernel.kernel.unfollow(ino, max(file.shown_size, file.in_kernel.appended_end))
+            self._cache.unfollow(file)
             self.closed(file)
 
     def stop_writing(self, fh: int) -> None:

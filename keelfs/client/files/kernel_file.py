@@ -159,22 +159,28 @@ class KernelFile:
         No cached append may be running. It copies its data into the pages at the old size, and the mount drops them only when
         it gets the WRITE. If the size grew meanwhile, those pages would hide what another mount has appended. The window is
         wide, because the kernel sends a GETXATTR after it has chosen the offset (kiocb_modified). Only a reset rules that out.
-        Without one, an append can still begin between the barrier and the notification.
         """
         if not await _completes(self.kernel.dropped(self.ino), _DROP_S):
             return  # the driver makes the kernel ignore the answer
         new_size = await self._size_to_store(size)
-        if may_cache_appends:
-            barrier = self.kernel.start_barrier(self.ino)
-            if not await self._wait_for_append(barrier):
-                return
-            if await self.kernel.reset_size(self.ino) and not self.kernel.is_behind(self.ino, min(new_size, size())):
-                return
-            new_size = await self._size_to_store(size)
-            if self.kernel.start_barrier(self.ino) is not None:
-                return  # the next append has begun, and the kernel ignores the answer
-        if new_size and self.kernel.may_raise(self.ino, new_size) and self._store(new_size) and may_cache_appends:
+        if not may_cache_appends:
+            if new_size:
+                self._store(new_size)
+            return
+        if not await self._wait_for_append(self.kernel.start_barrier(self.ino)):
+            return  # the caller itself has the lock, so its answer may have the size
+        if not await self.kernel.reset_size(self.ino) or self.kernel.is_behind(self.ino, min(new_size, size())):
+            await self._raise_between_appends(await self._size_to_store(size))
+        self.kernel.void_answers(self.ino)  # the next append may have begun
+
+    async def _raise_between_appends(self, size: int) -> None:
+        """An append can still begin just before the notification. It must then find no page to copy its data into."""
+        if size <= self.floor or self.kernel.start_barrier(self.ino) is not None:
+            return
+        self.kernel.drop_pages(self.ino, self.floor, size)
+        if self._store(size):
             self.exposure = self.kernel.start_barrier(self.ino)
+            self.kernel.refuse_pages_until(self.ino, self.exposure)
             await self._wait_for_append(self.exposure)
 
     async def raise_for_seek(self, size: Callable[[], int]) -> None:

@@ -40,6 +40,7 @@ from keelfs.client.cache.dir_cache import HUGE, DirCache
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
 from keelfs.client.cache.xattr_cache import XattrCache
 from keelfs.client.data.data_api import DataPath
+from keelfs.client.files.following import Following
 from keelfs.client.files.kernel_file import KernelFile, access_of
 from keelfs.client.files.open_cache import HOLD_AFTER_S, LateHolds, OpenCache
 from keelfs.client.files.open_files import Handles, OpenFile
@@ -100,6 +101,7 @@ class MetadataCache:
         self.opens = OpenCache()
         self.late_holds = LateHolds(hold_after_s)
         self.writers = Writers(meta)
+        self.following = Following(meta, self._newest)
         self.on_uncached_changed: Callable[[OpenFile], None] = lambda file: None  # set by the FileTable
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = XattrCache()
@@ -300,6 +302,9 @@ class MetadataCache:
         elif kind == "file_changing":
             changing = notification.file_changing
             self.writers.learn(changing.ino, changing.writing, self.files.get(changing.ino))
+            self.follow(self.files.get(changing.ino))
+        elif kind == "truncation":
+            self.following.notified(notification.truncation)
         elif kind == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
         elif kind == "limits_changed":
@@ -401,6 +406,17 @@ class MetadataCache:
             file.is_followed = True
             in_kernel.access = in_kernel.access or access_of(file.attr)
             in_kernel.kernel.follow(file.ino, file.size, self.shown_size(file.ino))
+            self.following.begin(file.ino, in_kernel.kernel)
+
+    def unfollow(self, file: OpenFile) -> None:
+        """Call this after the release of a handle."""
+        if file.is_followed and file.in_kernel is not None and not file.has_page_readers:
+            file.is_followed = False
+            file.in_kernel.kernel.unfollow(file.ino, max(file.shown_size, file.in_kernel.appended_end))
+            self.following.end(file.ino)
+
+    async def _newest(self, ino: int) -> Attr:
+        return await self.shown(await self.watch_file(ino), may_read=False)
 
     def _forget_inode(self, ino: int) -> None:
         self.attrs.drop(ino)

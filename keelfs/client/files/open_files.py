@@ -69,6 +69,7 @@ class OpenFile:
     opens: int = 0  # handles, and calls that are about to create one
     readers: int = 0  # the part of `opens` that counts handles through which no program can write
     appenders: int = 0  # the writable handles that were opened with O_APPEND
+    unclosed_appenders: int = 0  # the handles that were opened with O_APPEND or have appended, and have had no close(2) since
     cached_readers: int = 0  # the handles that read through the page cache
     cached_writers: int = 0  # likewise
     uncached_readers: int = 0
@@ -330,9 +331,10 @@ class Handle:
     - `losses`: how many of the file's losses this handle has reported.
     - `fenced`: writes are refused, because a lock or data of this handle may be lost.
     - `is_reader`: the handle counts in the file's `readers`.
+    - `is_appending`: it counts in `unclosed_appenders`.
     """
 
-    __slots__ = ("fenced", "file", "flags", "is_reader", "losses", "writable")
+    __slots__ = ("fenced", "file", "flags", "is_appending", "is_reader", "losses", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
@@ -341,7 +343,12 @@ class Handle:
         self.losses = file.losses
         self.fenced = False
         self.is_reader = not self.writable
+        self.is_appending = False
         self._count(1)
+
+    def set_appending(self, is_appending: bool) -> None:
+        self.file.unclosed_appenders += is_appending - self.is_appending
+        self.is_appending = is_appending
 
     def become_reader(self) -> None:
         """Count the handle as a reader, because no program writes through it any more."""
@@ -358,6 +365,7 @@ class Handle:
         if self.is_reader:
             file.readers += step
         else:
+            self.set_appending(step > 0 and bool(flags & os.O_APPEND))
             file.appenders += step if flags & os.O_APPEND else 0
             file.cached_writers += 0 if flags & DIRECT_IO else step
         if reads_pages(flags):

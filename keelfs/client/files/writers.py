@@ -2,7 +2,8 @@
 
 A file is *changing* from the open of an appender, or from a write, until the next close(2) of a descriptor that can write.
 The kernel does not say whether a close is the last one, and its RELEASE comes only after the call has returned. But a program
-may then expect to map the file on another mount. So every close ends the report, and a remaining appender renews it.
+may then expect to map the file on another mount. So a close ends the report unless another descriptor is appending,
+and a duplicate of the closed one renews it.
 
 Most files are written in place and closed at once. They cost no message, because such a write is reported only by an fsync, or
 after it has waited for REPORT_AFTER_S.
@@ -25,7 +26,7 @@ IN_PLACE: Final = pb.WRITING_IN_PLACE
 NONE: Final = pb.WRITING_NONE
 #: A delayed report is sent after this time at the latest, and can come after half of it.
 REPORT_AFTER_S: Final = 0.1
-_FRAME_INODES_MAX: Final = 4096
+FRAME_INODES_MAX: Final = 4096
 _ELSEWHERE_MAX: Final = 20_000
 
 
@@ -93,8 +94,8 @@ class Writers:
     def _report_all(self) -> None:
         """Repeat the reports on a new stream, because the servers keep them only as long as the stream lasts."""
         inodes = [*self._reported]
-        for start in range(0, len(inodes), _FRAME_INODES_MAX):
-            self._send(inodes[start : start + _FRAME_INODES_MAX])
+        for start in range(0, len(inodes), FRAME_INODES_MAX):
+            self._send(inodes[start : start + FRAME_INODES_MAX])
 
     def _send(self, inodes: list[int]) -> None:
         appending = [ino for ino in inodes if self._reported[ino] == APPENDS]

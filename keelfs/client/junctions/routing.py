@@ -57,12 +57,13 @@ _SECOND_INODE_INDEX: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1
 _IMMEDIATE: Final = (
     "size_for_writers",
     "open_size",
-    "has_cached_writer",
+    "cached_writers",
     "may_be_kernels_truncation",
     "note_extended",
     "note_resized",
     "forget_size",
     "note_smaller_size",
+    "end_call",
 )
 
 _log = get_logger(__name__)

@@ -324,8 +324,11 @@ class ToyFilesystem:
     def open_size(self, ino: int) -> int | None:
         return self.node(ino).size
 
-    def has_cached_writer(self, ino: int) -> bool:
-        return True
+    def cached_writers(self, ino: int) -> int:
+        return 0
+
+    def end_call(self, ino: int) -> None:
+        pass
 
     def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool:
         return has_failed_write

@@ -51,6 +51,17 @@ def test_a_log_bypasses_the_cache_until_its_appender_has_closed_it(paths: tuple[
     assert mapped(paths[0]) == 2 * DATA
 
 
+def test_a_log_bypasses_the_cache_while_one_of_its_appenders_remains(paths: tuple[Path, Path]) -> None:
+    """Regression: each close ended the mount's report, and nothing renewed it for an O_APPEND from fcntl(2)."""
+    with open(paths[1], "r+b", buffering=0) as log:
+        fcntl.fcntl(log, fcntl.F_SETFL, os.O_APPEND)
+        log.write(DATA)
+        with open(paths[1], "ab") as other:
+            other.write(DATA)
+        assert not reads_through_cache(paths[0])
+    assert reads_through_cache(paths[0])
+
+
 @pytest.mark.needs("fuse-direct-mmap")
 def test_a_file_that_is_written_in_place_bypasses_the_cache_only_on_other_mounts(paths: tuple[Path, Path]) -> None:
     with open(paths[1], "r+b", buffering=0) as writer:

@@ -37,9 +37,10 @@ class Mount(NamedTuple):
     path: Path
     user: User  # who runs the programs there
 
-    def resets_sizes(self, owner: User) -> bool:
-        """Whether the mount can call utime(2) on a file of this owner, which gives the kernel a smaller size."""
-        return self.kind != "sidecar" and (self.kind != "user" or owner == self.user)
+    @property
+    def resets_sizes(self) -> bool:
+        """Whether the mount can reach its own files by a path, and so give the kernel a smaller size."""
+        return self.kind != "sidecar"
 
 
 @contextlib.contextmanager

@@ -75,7 +75,7 @@ class Round:
         started = []
         for number, how in enumerate(self._plan.followers, 1):
             if how.is_early == is_early:
-                may_fail = is_early and not self._mounts[how.mount].resets_sizes(self._mounts[self._plan.creator].user)
+                may_fail = is_early and not self._mounts[how.mount].resets_sizes
                 act = partial(Program.follow, how=how, may_fail=may_fail)
                 started.append(self._start(f"follower {number}", how.mount, act, self._followers_end))
         wait_for(lambda: not is_early or all(each.is_ready for each in started), "the first reads", HANG_S)

@@ -367,7 +367,7 @@ def write_while_read_elsewhere(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=6)
 def follow_appends(step: Step) -> None:
-    """Append to a file that the other mount reads, through a descriptor from before the appender and one from after it."""
+    """Extend and truncate a file that the other mount reads, through descriptors from before and after the appender."""
     place, [other] = step.file(), set(MOUNTS) - {step.mount}
     with contextlib.ExitStack() as stack:
 
@@ -378,9 +378,10 @@ def follow_appends(step: Step) -> None:
         compare_open_file(step.world, readers[0])
         open_both(step.top, os.O_WRONLY | os.O_APPEND)
         readers.append(OpenFile(place, other, *open_both(step.world.home / other, os.O_RDONLY)))
-        step.call(write, place, step.data(), 0, os.O_APPEND, user=ROOT)
-        for reader in readers:
-            compare_open_file(step.world, reader)
+        for change in ((write, place, step.data(), 0, os.O_APPEND), (os.truncate, place, step.size())):
+            step.call(*change, user=ROOT)
+            for reader in readers:
+                compare_open_file(step.world, reader)
 
 
 def compare_open_file(world: World, file: OpenFile) -> None:

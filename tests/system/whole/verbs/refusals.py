@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
+import os
 
+from tests.kit.client.tampering import replace_object
 from tests.kit.outcomes import errno_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import Step
@@ -20,4 +23,23 @@ def lock_sqlite_index(step: Step) -> None:
             fcntl.lockf(holder, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 128)
             assert errno_of(fcntl.lockf, other, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 128) == errno.EAGAIN
             fcntl.lockf(holder, fcntl.LOCK_UN)
+    step.command("file", "remove", step.top / name, "--skip-trash")
+
+
+@verb(Kind.ALONE, weight=0.5)
+def read_replaced_object(step: Step) -> None:
+    """Replace a file's only object by a well-formed one, and read a part of it."""
+    step.log(name := f"replaced{step.number}")
+    cluster, data = step.world.cluster, step.rng.randbytes(1_600_000 + step.number)  # no other file is so large
+    with (step.top / name).open("wb") as file:
+        file.write(data)
+        os.fsync(file)
+    uuid = json.loads(step.command("volume", "show", cluster.url, "--json", is_logged=False))["settings"]["uuid"]
+    former = {path: replace_object(path, uuid) for path in cluster.objects(f"*_{len(data)}")}
+    assert former
+    with step.world.fresh_mount() as top, (top / name).open("rb", buffering=0) as file:
+        assert errno_of(os.pread, file.fileno(), 10, len(data) // 2) == errno.EIO
+        for path, contents in former.items():
+            path.write_bytes(contents)
+        assert file.read() == data
     step.command("file", "remove", step.top / name, "--skip-trash")

@@ -12,7 +12,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel import last_pages, open_inodes
-from keelfs.fuseclient.kernel.file_ends import DEFER_S, FileEnds
+from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.last_pages import AnsweredWrite, LastPages
 from keelfs.fuseclient.kernel.negotiation import PAGE_BYTES
 from keelfs.fuseclient.kernel.open_inodes import OpenInodes
@@ -128,14 +128,6 @@ async def test_no_drop_begins_during_a_round(world: World, monkeypatch: pytest.M
     world.ranges.put.assert_called_once()
 
 
-async def test_a_write_whose_page_a_child_may_need_does_not_wait_for_it_forever(world: World) -> None:
-    world.file.lowerings = 1
-    assert world.pages.before_size(INO, SIZE, locks_page=True) is not None
-    world.file.lowered_s = monotonic() - 2 * DEFER_S
-    assert world.pages.before_size(INO, SIZE) is not None
-    assert world.pages.before_size(INO, SIZE, locks_page=True) is None
-
-
 async def test_no_size_is_sent_while_a_child_lowers_it(world: World) -> None:
     world.file.lowerings = 1
     raising = await world.blocked_size(SIZE)
@@ -169,7 +161,7 @@ async def test_that_drop_skips_the_page_of_the_write_that_waits_for_it(world: Wo
 async def test_no_answer_lowers_the_size_during_a_write(world: World, is_answered: bool) -> None:
     """The write would raise it again, and nothing would have dropped the zeros that readers have cached in between."""
     world.pages.has_write = lambda ino: not is_answered
-    world.file.write = AnsweredWrite(0, 0, range(SIZE), asyncio.Future()) if is_answered else None
+    world.file.write = AnsweredWrite(0, True, asyncio.Future()) if is_answered else None
     world.pages.note_attributes(INO, 0, READER)
     world.void.assert_called_once_with(INO)
     assert world.file.cut is None
@@ -193,33 +185,34 @@ async def test_an_unseen_reader_gets_its_time_after_the_drop(world: World, monke
     assert monotonic() >= dropped_s + last_pages.UNSEEN_READER_S
 
 
-async def test_a_write_lets_the_reads_of_its_page_go_first(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: the writer slept on that page, so the read failed if it met a truncation."""
-    monkeypatch.setattr(last_pages, "DEFER_S", 3600)
-    monkeypatch.setattr(last_pages, "UNSEEN_READER_S", 3600)
-    reads, written = [], range(2 * SIZE, 3 * SIZE)
-    world.pages.reads_of = lambda ino: reads
-    world.pages.note_write(INO, 2 * FH, os.O_DIRECT)
-    world.pages.note_reader(INO, 0, FH, is_at_end=True)
-    assert world.pages.blocks_write(INO, written)
-    world.pages.note_read(INO, 0, PAGE_BYTES, 0, FH)
-    reads.append(range(PAGE_BYTES))
-    assert world.pages.blocks_write(INO, written)
-    await still_waits(cached_write := asyncio.create_task(world.pages.wait_for_last_page(INO)))
-    reads.clear()
-    assert [world.pages.blocks_write(INO, written) for _ in range(2)] == [True, False]
-    world.void.assert_called_with(INO)
-    await cached_write
+async def test_a_write_proves_that_a_truncations_thread_has_cleared_its_page(world: World) -> None:
+    """Regression: the write waited for a READ of that page, which waited for the end of the write."""
+    world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
+    world.pages.note_attributes(INO, SIZE, READER, is_certain=True, is_locked=True)
+    world.pages.note_locked(INO)
+    await until(asyncio.create_task(world.pages.wait_for_size(INO, 2 * SIZE)).done)
 
 
-@pytest.mark.parametrize(("appender", "is_refused"), [(FH, False), (2 * FH, True)])
-async def test_no_round_begins_beside_another_handles_cached_appends(world: World, appender: int, is_refused: bool) -> None:
-    """If one began just after the READ's answer, the kernel would ignore the end, and show zeros."""
+@pytest.mark.parametrize(
+    ("fh", "cached_writers", "is_refused"),
+    [(FH, 0, False), (FH, 1, True), (FH | os.O_RDWR, 1, False), (FH | os.O_RDWR, 2, True)],
+)
+async def test_no_round_begins_beside_another_cached_writer(
+    world: World, fh: int, cached_writers: int, is_refused: bool
+) -> None:
+    """Regression: its first write began just after the READ's answer, so the kernel ignored the end and showed zeros."""
     files = OpenInodes(Mock(), Mock(), world.ends, world.pages, Mock())
     files.start_barrier = lambda ino: None
-    world.pages.note_write(INO, appender, os.O_APPEND)
     with pytest.raises(FsError) if is_refused else contextlib.nullcontext():
-        files.require_certain_end(INO, FH)
+        files.require_certain_end(INO, fh, cached_writers)
+
+
+async def test_no_page_is_filled_while_an_append_may_copy_its_data_below_the_size(world: World) -> None:
+    world.file.exposure = asyncio.Future()
+    with pytest.raises(FsError):
+        world.pages.require_unexposed(INO)
+    world.file.exposure.set_result(None)
+    world.pages.require_unexposed(INO)
 
 
 @pytest.mark.parametrize("is_asleep", [False, True])
@@ -230,5 +223,5 @@ async def test_a_writer_that_sleeps_on_a_page_has_sent_all_its_parts(
     monkeypatch.setattr(open_inodes, "is_busy", lambda pid: not is_asleep)
     files = OpenInodes(Mock(has_requests=lambda: False), Mock(), world.ends, world.pages, Mock())
     world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
-    world.file.write = AnsweredWrite(1, 0, range(SIZE, 20 * PAGE_BYTES), asyncio.Future())
-    assert files.may_wait_for_read(INO, 20 * PAGE_BYTES) == is_asleep
+    world.file.write = AnsweredWrite(1, True, asyncio.Future())
+    assert files.may_wait_for_read(INO, 1000 * PAGE_BYTES) == is_asleep

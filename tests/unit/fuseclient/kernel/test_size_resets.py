@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import signal
 import subprocess
@@ -17,19 +16,22 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel import size_resets
-from keelfs.fuseclient.kernel.last_pages import AnsweredWrite, FollowedFile
+from keelfs.fuseclient.kernel.last_pages import FollowedFile
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.protocol import ROOT_ID, Opcode
 from keelfs.fuseclient.kernel.size_resets import SizeResets
 from tests.kit.waiting import until
 
-INO, PAGE = 7, range(4096)
+INO = 7
 
 
-def resets_with(run_child: Callable[..., Awaitable[object]], locked: Container[int] = ()) -> SizeResets:
+def resets_with(
+    run_child: Callable[..., Awaitable[object]], locked: Container[int] = (), *, has_writers: bool = False
+) -> SizeResets:
     """`locked` has the inodes whose locks stay taken."""
     files = MagicMock(run_child=run_child, start_barrier=lambda ino: MagicMock() if ino in locked else None)
-    return SizeResets(MagicMock(files=files, last_pages=MagicMock(follow=lambda ino, size: FollowedFile())), MagicMock())
+    operations = MagicMock(io=MagicMock(size_for_writers=lambda ino: 0 if has_writers else None))
+    return SizeResets(MagicMock(files=files, last_pages=MagicMock(follow=lambda ino, size: FollowedFile())), operations)
 
 
 @pytest.mark.parametrize(
@@ -48,17 +50,17 @@ async def test_a_transient_failure_costs_one_read_and_leaves_resets_possible(fai
     """Regression: after one failed fork, readers of an open log could get zeros at each later rotation."""
     resets = resets_with(AsyncMock(side_effect=failure))
     with pytest.raises(FsError) as raised:
-        await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+        await resets.hold_read(1, INO, 0)
     assert raised.value.errno == errno.ESTALE
     assert resets.can_lower(INO)
 
 
 async def test_a_read_goes_on_if_the_child_cannot_reach_the_file(tmp_path: Path) -> None:
-    def run_child(program: str, ino: int, name: bytes, report: object) -> None:
+    def run_child(program: str, ino: int, name: bytes, *options: object) -> None:
         subprocess.run([sys.executable, "-I", "-S", "-c", program], input=bytes(tmp_path / "missing"), check=True)
 
     resets = resets_with(AsyncMock(side_effect=run_child))
-    await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+    await resets.hold_read(1, INO, 0)
     assert not resets.can_lower(INO)
 
 
@@ -67,12 +69,12 @@ async def test_a_read_releases_its_page_if_the_child_hangs(monkeypatch: pytest.M
     monkeypatch.setattr(size_resets, "CHILD_TIMEOUT_S", 0.01)
     page = asyncio.Event()
 
-    async def run_child(program: str, ino: int, name: bytes, report: object) -> None:
+    async def run_child(program: str, ino: int, name: bytes, *options: object) -> None:
         await page.wait()
 
     resets = resets_with(AsyncMock(side_effect=run_child))
     with pytest.raises(FsError) as raised:
-        await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+        await resets.hold_read(1, INO, 0)
     page.set()
     await until(lambda: not resets.is_under_way(INO))
     assert raised.value.errno == errno.ESTALE
@@ -81,45 +83,58 @@ async def test_a_read_releases_its_page_if_the_child_hangs(monkeypatch: pytest.M
 async def test_a_read_releases_its_page_if_the_root_stays_locked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a link in the root waited for the page, and steady appends kept the READ waiting until the timeout."""
     monkeypatch.setattr(size_resets, "DEFER_S", 0)
-    monkeypatch.setattr(size_resets, "ROOT_LOCKED_S", 0.01)
+    monkeypatch.setattr(size_resets, "LOCKED_S", 0.01)
     monkeypatch.setattr(size_resets, "CHILD_TIMEOUT_S", 3600)
     root = asyncio.get_running_loop().create_future()
 
-    async def run_child(program: str, ino: int, name: bytes, report: object) -> None:
+    async def run_child(program: str, ino: int, name: bytes, *options: object) -> None:
         await root
 
     resets = resets_with(run_child, locked={ROOT_ID})
     with pytest.raises(FsError) as raised:
-        await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+        await resets.hold_read(1, INO, 0)
     root.set_result(None)
     await until(lambda: not resets.is_under_way(INO))
     assert raised.value.errno == errno.ESTALE
 
 
-async def test_a_read_starts_no_child_ahead_of_a_cached_write() -> None:
-    """Regression: each child began before the last had ended, so the write that made them futile was never answered."""
-    resets, is_pending = resets_with(run_child := AsyncMock()), iter([True, True])
-    await resets.hold_read(1, INO, PAGE, 0, lambda: next(is_pending, False))
-    run_child.assert_not_called()
+async def test_a_read_releases_its_page_to_a_writer_that_keeps_the_reset_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That writer may be waiting for the page."""
+    monkeypatch.setattr(size_resets, "DEFER_S", 0)
+    monkeypatch.setattr(size_resets, "LOCKED_S", 0.01)
+    monkeypatch.setattr(size_resets, "CHILD_TIMEOUT_S", 3600)
+    lock = asyncio.get_running_loop().create_future()
+
+    async def run_child(program: str, ino: int, name: bytes, *options: object) -> None:
+        resets._operations.attributes.getattr = AsyncMock()
+        await resets.look_up(ino, name, 1)
+        await lock
+
+    resets = resets_with(run_child, locked={INO}, has_writers=True)
+    with pytest.raises(FsError) as raised:
+        await resets.hold_read(1, INO, 0)
+    lock.set_result(None)
+    await until(lambda: not resets.is_under_way(INO))
+    assert raised.value.errno == errno.ESTALE
 
 
 async def test_a_read_starts_no_child_ahead_of_a_larger_size() -> None:
     """Regression: the child took the ceiling back, the READ padded its page again, and the larger size never got through."""
     resets = resets_with(run_child := AsyncMock())
     resets._last_pages.follow = lambda ino, size: FollowedFile(raises=1)
-    await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+    await resets.hold_read(1, INO, 0)
     run_child.assert_not_called()
 
 
 async def test_a_read_does_not_wait_for_a_child_that_waits_for_its_page() -> None:
     """Regression: after a second truncation, the size that this child had set was too large, and the read hung."""
 
-    async def run_child(program: str, ino: int, name: bytes, report: Callable[[bytes], None]) -> None:
+    async def run_child(program: str, ino: int, name: bytes, report: Callable[[bytes], None], timeout_s: float) -> None:
         report(b"1400 0\n")
 
     resets = resets_with(run_child)
     resets._last_pages.follow = lambda ino, size: FollowedFile(lowerings=1)
-    await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+    await resets.hold_read(1, INO, 0)
     resets._last_pages.note_lowered.assert_called_once_with(INO, 0)
 
 
@@ -130,21 +145,10 @@ async def test_all_attempts_of_a_read_share_one_deadline(monkeypatch: pytest.Mon
 
     async def keep_trying() -> None:
         for _ in range(1000):
-            await resets.hold_read(1, INO, PAGE, 0, lambda: False)
+            await resets.hold_read(1, INO, 0)
 
     with pytest.raises(FsError):
         await keep_trying()
-
-
-@pytest.mark.parametrize("written", [range(4000, 4100), range(8192, 8200)], ids=["its page", "another page"])
-async def test_no_child_begins_while_a_writer_sleeps_on_a_page(monkeypatch: pytest.MonkeyPatch, written: range) -> None:
-    """Regression: the writer restored the old size as soon as the READ was answered, and the reader got zeros."""
-    monkeypatch.setattr(size_resets, "DEFER_S", 0)
-    resets, write = resets_with(run_child := AsyncMock()), AnsweredWrite(0, 0, written, asyncio.Future())
-    resets._last_pages.follow = lambda ino, size: FollowedFile(write=write)
-    with pytest.raises(FsError) if written.start in PAGE else contextlib.nullcontext():
-        await resets.hold_read(1, INO, PAGE, 0, lambda: False)
-    run_child.assert_not_called()
 
 
 async def test_a_follower_gets_the_smaller_size_only_after_a_reset() -> None:
@@ -155,29 +159,6 @@ async def test_a_follower_gets_the_smaller_size_only_after_a_reset() -> None:
     resets._operations.attributes.getattr = AsyncMock()
     await resets.getattr(INO, 256)
     run_child.assert_awaited_once()
-
-
-@pytest.mark.parametrize(("offset", "is_answered", "is_refused"), [(0, False, False), (4096, False, True), (8192, True, False)])
-def test_reads_that_block_a_child_make_way_for_a_write(offset: int, is_answered: bool, is_refused: bool) -> None:
-    """Their data may wait for the end of that write."""
-    read = MagicMock(offset=offset, size=4096, is_direct=False)
-    driver = MagicMock(_old_sizes={INO: 5000}, _pending={1: (None, MagicMock(opcode=Opcode.READ), INO, read, MagicMock())})
-    KernelDriver._release_pages(driver, INO, size_resets.ROOT_LOCKED_S)
-    assert (driver._send.called, driver._release_caller.called) == (is_answered, is_refused)
-
-
-@pytest.mark.parametrize("is_locked", [False, True])
-async def test_a_read_releases_its_page_only_to_a_cached_write_that_waits(
-    monkeypatch: pytest.MonkeyPatch, is_locked: bool
-) -> None:
-    """During that write, the kernel ignores the child's lookups."""
-    monkeypatch.setattr(size_resets, "DEFER_S", 0)
-
-    async def run_child(program: str, ino: int, name: bytes, report: Callable[[bytes], None]) -> None:
-        report(b"1400 1400\n")
-
-    with pytest.raises(FsError) if is_locked else contextlib.nullcontext():
-        await resets_with(run_child, locked={INO} if is_locked else ()).hold_read(1, INO, PAGE, 0, lambda: False)
 
 
 @pytest.mark.parametrize(
