@@ -310,8 +310,9 @@ class FileIo:
         file.may_be_mapped |= flags & os.O_ACCMODE == os.O_RDWR
         file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
         fh = self._handles.open_file(file, flags)
-        if file.appenders or file.writing == APPENDS or self._writers.elsewhere.get(ino):
-            self._cache.follow(file)  # already now, so that the leader announces even the first truncation
+        is_shared = file.opens > max(1, file.readers) or self._writers.elsewhere.get(ino)  # with a writer, here or elsewhere
+        if is_shared and file.has_page_readers and (in_kernel := self._cache.kernel_file(file)) is not None:
+            self._cache.following.begin(ino, in_kernel.kernel)
         return Opened(fh, keeps_pages, bool(flags & DIRECT_IO))
 
     def _bypasses_page_cache(self, file: OpenFile, flags: int, attr: Attr) -> bool:

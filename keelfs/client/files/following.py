@@ -1,8 +1,8 @@
-"""The files that change while the kernel reads them through its page cache, and the other mounts' truncations of them.
+"""Takes part in the other mounts' truncations of the files that the kernel reads through its page cache.
 
-The mount reports these *followed* files, and the leader announces their truncations (metaserver/session/followers.py). The
-mount then locks the inode in the kernel, lets the truncation go ahead, and gives the kernel the new size before it unlocks. So
-the kernel's size is never beyond the end of the file while a write is running.
+The mount reports such a file once it changes or has a writer here, and the leader then announces its truncations
+(metaserver/session/followers.py). The mount locks the inode in the kernel, lets the truncation go ahead, and gives the kernel
+the new size before it unlocks. So the kernel's size is never beyond the end of the file while a write is running.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Following:
         meta.events.stream_started.subscribe(self._start_again)
 
     def begin(self, ino: int, kernel: KernelFiles) -> None:
-        if kernel.can_reset(ino):
+        if ino not in self._reported and kernel.can_reset(ino):
             self._reported[ino] = kernel
             self._meta.report_writers(pb.Writers(followed=[ino]))
 

@@ -304,6 +304,7 @@ class MetadataCache:
             self.writers.learn(changing.ino, changing.writing, self.files.get(changing.ino))
             self.follow(self.files.get(changing.ino))
         elif kind == "truncation":
+            self.follow(self.files.get(notification.truncation.ino))
             self.following.notified(notification.truncation)
         elif kind == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
@@ -410,10 +411,12 @@ class MetadataCache:
 
     def unfollow(self, file: OpenFile) -> None:
         """Call this after the release of a handle."""
-        if file.is_followed and file.in_kernel is not None and not file.has_page_readers:
+        if file.has_page_readers:
+            return
+        self.following.end(file.ino)
+        if file.is_followed and file.in_kernel is not None:
             file.is_followed = False
             file.in_kernel.kernel.unfollow(file.ino, max(file.shown_size, file.in_kernel.appended_end))
-            self.following.end(file.ino)
 
     async def _newest(self, ino: int) -> Attr:
         return await self.shown(await self.watch_file(ino), may_read=False)

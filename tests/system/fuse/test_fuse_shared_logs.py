@@ -1,7 +1,8 @@
 """Programs on several kinds of mount append to one log, follow it and truncate it, on a busy machine.
 
 Every byte that is read was written there, no append is torn or lost, and no call fails. The one exception: if a mount cannot
-reset sizes, a reader that was open before the first writer may get errors. `make shared-logs` runs this for longer.
+reset sizes, a read through a descriptor that must keep the page cache may fail. That is one from before the first writer, or
+one that was opened for writing without O_APPEND. `make shared-logs` runs this for longer.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def mounts(module_home: Path) -> Iterator[dict[str, Mount]]:
         yield running
 
 
-@pytest.mark.full  # Linux can still force an error in rare cases (docs/reference/limits.md)
+@pytest.mark.full
 @pytest.mark.timeout(1200)  # a round can take minutes in User-mode Linux; the programs notice hangs themselves
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.budget(quick_s=0, full_s=60 / len(KINDS))  # so --budget counts minutes

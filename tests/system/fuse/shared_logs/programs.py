@@ -82,7 +82,8 @@ class Program:
                 self._write(fd, 0, size, "plain")
         self._note_stored()
 
-    def append(self, writer: int, how: Appender) -> None:
+    def append(self, writer: int, how: Appender, may_fail: bool) -> None:
+        """If `may_fail`, its reads may return errors."""
         flags, written = getattr(os, how.access), 0
         while not self._must_end:
             with self._opened(flags | os.O_APPEND * (not how.is_set_later)) as fd:
@@ -99,7 +100,8 @@ class Program:
                         c_call("fsync", fd)
                         self._note_stored()
                     if self._rng.random() < how.read_share:
-                        self._read(fd, self._near(_size(fd)), 8192, "p")
+                        with self._excusing(may_fail):
+                            self._read(fd, self._near(_size(fd)), 8192, "p")
                     self._pause()
                     if self._must_end or self._rng.random() < how.reopen_share:
                         break

@@ -19,7 +19,7 @@ from tests.kit.forks import Fork
 from tests.kit.real.users import become
 from tests.kit.waiting import wait_for
 from tests.system.fuse.shared_logs.mounts import Mount
-from tests.system.fuse.shared_logs.plans import Plan
+from tests.system.fuse.shared_logs.plans import Appender, Plan
 from tests.system.fuse.shared_logs.programs import HANG_S, Flag, Notes, Program, note_progress
 from tests.system.fuse.shared_logs.records import Piece, Record
 from tests.system.fuse.shared_logs.verdict import Append, Generation, Sighting, faults
@@ -46,11 +46,8 @@ class Round:
             self._start(writers[0], plan.creator, Program.create)
             self._finish(writers[0])
             self._start_followers(is_early=True)
-            appenders = [
-                self._start(writers[number], how.mount, partial(Program.append, writer=number, how=how), self._writers_end)
-                for number, how in enumerate(plan.appenders, 1)
-            ]
-            wait_for(lambda: any(each.is_ready for each in appenders), "the first append", HANG_S)
+            appenders = [self._start_appender(number, how) for number, how in enumerate(plan.appenders, 1)]
+            wait_for(lambda: appenders[0].is_ready, "the first append", HANG_S)
             self._start_followers(is_early=False)
             self._start("rotator", plan.rotator.mount, partial(Program.rotate, how=plan.rotator))
             self._finish("rotator")
@@ -69,6 +66,11 @@ class Round:
 
     def _path(self, mount: str) -> Path:
         return self._mounts[mount].path / self._directory / "log"
+
+    def _start_appender(self, number: int, how: Appender) -> Program:
+        may_fail = how.is_set_later and not self._mounts[how.mount].resets_sizes
+        act = partial(Program.append, writer=number, how=how, may_fail=may_fail)
+        return self._start(f"writer {number}", how.mount, act, self._writers_end)
 
     def _start_followers(self, *, is_early: bool) -> None:
         """Start them. Early ones have read the file on return."""
