@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.admin.node import mirror_health
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.health import HealthVerdict, judge
-from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.admin.volume.quota_view import fullness
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -43,12 +43,17 @@ def _health(view: ClusterView | ClientError) -> advice.HealthSummary:
     return advice.unreachable(str(view)) if isinstance(view, ClientError) else advice.health(view)
 
 
+def _warnings(view: ClusterView | ClientError) -> Sequence[Problem]:
+    return () if isinstance(view, ClientError) else judge(view).warnings
+
+
 async def with_health(page: WebPage, visit: Visit) -> TemplateContext:
     """Gather a page's data, and add the cluster's health if the visitor may see it."""
     if not visit.has(_OPERATOR):
         return await page.gather(visit)
     context, view = await asyncio.gather(page.gather(visit), visit.attempt(questions.HEALTH))
-    return {"health": _health(view)} | context
+    warnings = [advice.sentence(warning.text) for warning in _warnings(view)]
+    return {"health": advice.overall(_health(view), warnings, {})} | context
 
 
 async def overview(visit: Visit) -> TemplateContext:
@@ -62,7 +67,7 @@ async def overview(visit: Visit) -> TemplateContext:
     )
     if isinstance(view, ClientError) and is_refusal(view):
         raise view
-    warnings = () if isinstance(view, ClientError) else judge(view).warnings
+    warnings = _warnings(view)
     findings = cluster.findings
     hints = [] if isinstance(activity, ClientError) else cluster.hints(activity.hints)
     if any(warning.kind is ProblemKind.QUOTA_FULL for warning in warnings):
@@ -72,8 +77,8 @@ async def overview(visit: Visit) -> TemplateContext:
         by_advice.setdefault(warning.advice, []).append(warning.text)
     problems = [
         *(finding.summary for finding in findings),
-        *(hint.text for hint in hints if hint.cause not in advice.HARMLESS | set(ProblemKind)),
         *(advice.sentence(warning.text) for warning in warnings),
+        *(hint.text for hint in hints if hint.cause not in advice.HARMLESS | set(ProblemKind)),
     ]
     unread = ({"the mounts' activity": str(activity)} if isinstance(activity, ClientError) else {}) | cluster.unread
     if stale := next((answer.stale for answer in visit.used if answer.stale), ""):

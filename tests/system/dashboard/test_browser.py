@@ -14,21 +14,17 @@ from playwright.sync_api import expect
 
 from keelfs import __version__
 from keelfs.dashboard.pages import PAGES
+from keelfs.metaserver.activity.claims import MARK
 from tests.kit.csi import objects
 from tests.kit.real.cluster import connect
-from tests.kit.real.served_dashboard import dashboard, options_of, token_of
-from tests.kit.waiting import DEADLINE_S
+from tests.kit.real.served_dashboard import dashboard, options_of
 from tests.system.dashboard import scene as scenes
+from tests.system.dashboard.tab import LAPTOP, PHONE, Tab, new_page, watched
 
 pytestmark = [pytest.mark.full, pytest.mark.needs("chromium")]
 
-LAPTOP, PHONE = {"width": 1366, "height": 657}, {"width": 360, "height": 740}
 HOSTILE = b'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\xe2\x80\xae\xff' + b"w" * 150
 HOSTILE_SHOWN = r'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\u202e\udcffwww'
-#: Makes pages poll for updates more often than they do in production.
-FAST_POLLING = "const later = setTimeout; window.setTimeout = (what, ms) => later(what, Math.min(ms, 700));"
-
-expect.set_options(timeout=DEADLINE_S * 1000)
 
 
 @pytest.fixture(scope="module")
@@ -46,89 +42,16 @@ def browser(scene):
 @pytest.fixture(scope="module")
 def shared(browser):
     """A tab that most tests share, because opening a new one is slow."""
-    with browser.new_context() as context:
-        context.add_init_script(FAST_POLLING)
-        context.set_default_timeout(DEADLINE_S * 1000)
-        yield context.new_page()
-
-
-class Tab:
-    def __init__(self, page, scene, origin=""):
-        self.page, self.scene, self.origin = page, scene, origin or scene.served.origin
-
-    def log_in(self, name):
-        """Log in with a direct request, which is faster than using the form."""
-        form = {"token": token_of(self.scene.certs, name, actions=True)}
-        # The server may be closing the idle connection just now. A browser then tries again by itself.
-        self.page.request.post(
-            f"{self.origin}/login", form=form, headers={"Origin": self.origin}, max_redirects=0, max_retries=1
-        )
-        return self
-
-    def paste_token(self, name, path):
-        self.page.context.clear_cookies()
-        self.open(path)
-        self.page.get_by_label("Token").fill(token_of(self.scene.certs, name))
-        self.press("Log in")
-        expect(self.page.get_by_role("button", name="Log out")).to_be_visible()
-        return self
-
-    def open(self, path):
-        return self.page.goto(self.origin + path)
-
-    def follow(self, name):
-        with self.page.expect_navigation():
-            self.page.get_by_role("link", name=name, exact=True).first.click()
-
-    def press(self, name):
-        with self.page.expect_navigation():
-            self.page.get_by_role("button", name=name, exact=True).click()
-
-    def rows(self, table):
-        return self.page.get_by_role("table", name=table, exact=True).locator("tbody tr")
-
-    def row(self, table, text):
-        return self.rows(table).filter(has_text=text)
-
-    def expect_text(self, text):
-        expect(self.page.locator("main")).to_contain_text(text)
-
-    def menu(self):
-        return self.page.get_by_role("navigation", name="Pages", exact=True).get_by_role("link").all_inner_texts()
-
-    def wait_for_update(self):
-        """Wait until the page has shown a live update."""
-        as_of = self.page.locator("#as-of")
-        expect(as_of).not_to_have_text(as_of.inner_text())
+    with new_page(browser) as page:
+        yield page
 
 
 @pytest.fixture
 def tab(shared, scene):
-    """A tab that fails the test if a page logs an error, opens a dialog, or sends a request to another origin."""
-    problems = []
-
-    def on_console(message):
-        if message.type in ("error", "warning") and not re.match("Failed to load resource.* (40[03]|503) ", message.text):
-            problems.append(message.text)
-
-    def on_request(request):
-        if not request.url.startswith(f"{watched_tab.origin}/"):
-            problems.append(request.url)
-
-    def on_unexpected_event(event):
-        problems.append(event)
-
-    listeners = {"console": on_console, "request": on_request, "pageerror": on_unexpected_event, "dialog": on_unexpected_event}
-    watched_tab = Tab(shared, scene)
     shared.set_viewport_size(LAPTOP)
     shared.emulate_media(color_scheme="light")
-    for event, listener in listeners.items():
-        shared.on(event, listener)
-    yield watched_tab
-    for event, listener in listeners.items():
-        shared.remove_listener(event, listener)
-    shared.goto("about:blank")
-    assert not problems
+    with watched(Tab(shared, scene.certs, scene.served.origin)) as watched_tab:
+        yield watched_tab
 
 
 @pytest.fixture
@@ -252,6 +175,24 @@ def test_the_kubernetes_page_links_problems_to_pods_and_updates_live(admin, scen
     assert sorted(scene.kubernetes.lists.values()) == [1] * 7
 
 
+def test_the_kubernetes_page_and_the_quotas_agree_on_a_full_claim(admin, scene):
+    (directory := scene.fast / "scratch").mkdir()
+    os.setxattr(directory, MARK, b"pv-vision-tight")
+    (directory / "only").touch()
+    scene.cluster.keelfs("quota", "set", directory, "--inodes", 1)
+    scene.kubernetes.put(*objects.bound("tight", "vision", prefix="test:", volume="test", path="scratch"))
+    admin.open("/kubernetes?table=claims&search=tight")
+    expect(admin.rows("Claims")).to_have_text([re.compile("tight.*The claim is full.*test:/scratch", re.DOTALL)])
+    admin.follow("Quotas")
+    expect(admin.row("Quotas", "claim vision/tight").locator(".badge")).to_have_text("full")
+    (directory / "only").unlink()
+    expect(admin.row("Quotas", "claim vision/tight").locator(".badge")).to_have_text("within limits")
+    for table, name in (("mounts", "Mount pods"), ("nodes", "Nodes"), ("events", "Events")):
+        admin.open(f"/kubernetes?table={table}")
+        expect(admin.rows(name).first).to_be_visible()
+        assert "The claim is full" not in admin.page.content()
+
+
 def test_an_operator_sees_no_file_names_but_can_start_a_backup(tab):
     tab.log_in("ops").open("/")
     assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Kubernetes", "Backups", "Mirrors"]
@@ -359,7 +300,7 @@ def test_pages_can_be_navigated_with_the_keyboard_alone(admin):
 
 def test_pages_work_without_javascript(browser, scene):
     with browser.new_context(java_script_enabled=False) as context:
-        tab = Tab(context.new_page(), scene).paste_token("admin", "/space?volume=test")
+        tab = Tab(context.new_page(), scene.certs, scene.served.origin).paste_token("admin", "/space?volume=test")
         tab.follow("models/")
         tab.expect_text("large/")
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
@@ -388,7 +329,7 @@ def test_every_page_supports_phones_screen_readers_and_dark_mode(admin, part):
     session = admin.rows("Sessions").first.get_by_role("link").get_attribute("href")
     paths = [session if listed_page.path == "/session" else f"{listed_page.path}?volume=test" for listed_page in PAGES]
     paths = [f"{path}&search=refused" if path.startswith("/kubernetes") else path for path in paths]  # fewer rows are faster
-    for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test", "/login?code=used")[part::5]:
+    for path in (*paths, "/space?volume=test&path=builds", "/quota?volume=test&path=models", "/login?code=used")[part::5]:
         page.set_viewport_size(LAPTOP)
         page.emulate_media(color_scheme="light")
         admin.open(path)
@@ -449,7 +390,7 @@ def test_the_overview_works_without_a_leader_and_without_any_node(admin, scene):
 
 
 def test_an_open_page_warns_when_the_dashboard_has_stopped(shared, scene):
-    tab = Tab(shared, scene).log_in("admin")
+    tab = Tab(shared, scene.certs, scene.served.origin).log_in("admin")
     tab.open("/")
     scene.served.process.send_signal(signal.SIGTERM)
     tab.expect_text("The dashboard does not answer, so this page is out of date.")
