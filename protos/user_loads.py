@@ -28,7 +28,7 @@ def busiest(loads: Iterable[UserLoad], count: int) -> list[UserLoad]:
     for uid, job, *rates in loads:
         sums[uid, job] = [sum(pair) for pair in zip(sums.get((uid, job), (0, 0, 0)), rates, strict=True)]
     totals = [sum(column) or 1 for column in zip(*sums.values(), strict=True)]
-    largest = heapq.nlargest(count, sums, key=lambda key: max(map(truediv, sums[key], totals, strict=False)))
+    largest = heapq.nlargest(count, sums, key=lambda key: max(map(truediv, sums[key], totals, strict=True)))
     return [UserLoad(*key, *sums[key]) for key in largest]
 
 

@@ -104,7 +104,7 @@ class _Mounts:
             mount.begin(number, is_slow=number == self._last, is_idle=state == "idle")
             return mount
 
-        self._mounts = await asyncio.gather(*map(start_mount, self._numbers, self._access, strict=False))
+        self._mounts = await asyncio.gather(*map(start_mount, self._numbers, self._access, strict=True))
         return len({mount.meta.session_id for mount in self._mounts})
 
     async def listing(self) -> int:

@@ -196,7 +196,7 @@ class UsageHistory:
     def _write(self, packed: dict[_Key, bytes]) -> None:
         try:
             atomic_file.replace(
-                RealDisk(), str(self._directory), FILE_NAME, b"".join(map(_block, packed, packed.values(), strict=False))
+                RealDisk(), str(self._directory), FILE_NAME, b"".join(map(_block, packed, packed.values(), strict=True))
             )
             self._save_fails = False
         except OSError as error:

@@ -180,7 +180,7 @@ class MountReports:
             del marks[0]
         if now_s - marks[-1].at_s >= SLOT_S / 2:
             marks.append(newest)
-        self._recent = TallySummary._make(map(operator.sub, newest.sums, marks[0].sums, strict=False))
+        self._recent = TallySummary._make(map(operator.sub, newest.sums, marks[0].sums, strict=True))
         self.moment = MountGauges._make(
             [value[:TEXT_CHARS_MAX] if isinstance(value, str) else min(value, GAUGE_MAX) for value in _read_gauges(report)]
         )

@@ -34,11 +34,11 @@ from keelfs.core.operations import types_that
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import child_process
 from keelfs.metaserver.config import ServerConfig
-from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.mirror.followed_paths import FollowedPaths
 from keelfs.metaserver.mirror.site_loss import STARTING
 from keelfs.metaserver.node_time import NodeTime
-from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.replica.applier import log_entry
 from keelfs.protos import changelog_pb2
 from keelfs.raft.api import Replicator
 from keelfs.raft.errors import ReplicationError
@@ -293,11 +293,7 @@ class Copying:
         return None if (position := mirror.find(self._txn)) is None else position.store
 
     async def _propose(self, op: ops.MirrorStore) -> None:
-        # The entry gets the steady time 0, so that the state keeps the source's time instead of this cluster's.
-        proposal = Proposal(0, (ops.Item(0, 0, 0, op),), wall_ns=self._time.wall_ns())
-        results: Sequence[Result] = await self._replicator.propose(proposal.encode(), proposal)
-        if results[0].errno:
-            raise FsError(results[0].errno, results[0].detail)
+        require_success(*await log_entry(self._replicator, [op], now_ns=0, wall_ns=self._time.wall_ns()))
 
     # --- the process ---
 

@@ -17,14 +17,14 @@ from keelfs.base.addresses import hosts_of
 from keelfs.base.log import get_logger
 from keelfs.base.resolver import is_same_address, resolver
 from keelfs.core.cluster import formats, mirror, positions, succession
-from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, TurnMirror
+from keelfs.core.entry import EndMirror, MirrorRecord, MirrorSource, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.addressee import Addressee
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster, connected
 from keelfs.metaserver.mirror.site_loss import rebuild_advice
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.replica.applier import log_entry
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 from keelfs.raft.errors import ReplicationError
@@ -143,8 +143,7 @@ async def _propose(resources: ServerResources, ops: list[Any], advice: str = "")
     """Log and apply operations. Raises FsError, ReplicationError."""
     if not ops:
         return
-    proposal = Proposal(0, tuple([Item(0, 0, 0, op) for op in ops]), wall_ns=resources.time.wall_ns())
-    for result in await resources.replicator.propose(proposal.encode(), proposal):
+    for result in await log_entry(resources.replicator, ops, now_ns=0, wall_ns=resources.time.wall_ns()):
         if result.errno:
             raise FsError(result.errno, f"{result.detail}: {advice or rebuild_advice()}")
 

@@ -31,7 +31,7 @@ from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.mirror.addressee import Addressee
 from keelfs.metaserver.mirror.node_grants import may_be_promoted
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
-from keelfs.metaserver.replica.applier import Proposal
+from keelfs.metaserver.replica.applier import log_entry
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -110,8 +110,7 @@ async def successor(resources: ServerResources, inquiry: Inquiry | None = None) 
 
 async def log_alone(resources: ServerResources, op: ops.Op, now_ns: int, by: str = "") -> Result:
     """Log and apply an entry with only this operation, at the steady time `now_ns`. Raises FsError, ReplicationError."""
-    proposal = Proposal(now_ns, (ops.Item(0, 0, 0, op, 0, by),), wall_ns=resources.time.wall_ns())
-    result: Result = (await resources.replicator.propose(proposal.encode(), proposal))[0]
+    [result] = await log_entry(resources.replicator, [op], now_ns=now_ns, wall_ns=resources.time.wall_ns(), by=by)
     require_success(result)
     return result
 

@@ -18,7 +18,7 @@ import asyncio
 import errno
 import threading
 import traceback
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
@@ -47,7 +47,7 @@ from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.prefetcher import LOG, Prefetcher
 from keelfs.metaserver.store.view import View
 from keelfs.protocol.releases import GUIDE
-from keelfs.raft.api import UNFINISHED
+from keelfs.raft.api import UNFINISHED, Replicator
 
 _log = get_logger(__name__)
 
@@ -74,6 +74,16 @@ class Proposal(NamedTuple):
         """Return the payload, if all items are the service's own."""
         items = [(item, None) for item in self.items]
         return log_format.encode_payload(self.now_ns, items, self.volume, self.wall_ns, self.epoch)
+
+
+async def log_entry(replicator: Replicator, ops: Iterable[Op], *, now_ns: int, wall_ns: int, by: str = "") -> Sequence[Result]:
+    """Log and apply an entry of the service's own operations, past the write queue. Raises ReplicationError.
+
+    A mirror passes the steady time 0, so that the state keeps its source's time.
+    """
+    proposal = Proposal(now_ns, tuple([Item(0, 0, 0, op, 0, by) for op in ops]), wall_ns=wall_ns)
+    results: Sequence[Result] = await replicator.propose(proposal.encode(), proposal)
+    return results
 
 
 class StateCapture:

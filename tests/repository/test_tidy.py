@@ -76,7 +76,6 @@ def style_violations(path: Path, text: str, tree: ast.Module, nodes: list[ast.AS
     code = code_lines(text, nodes)
     if len(code) > MODULE_LINES_MAX:
         yield "is too long; split it by subject"
-    # wait_for loses a cancellation that coincides with the result (Python 3.11, gh-86296), so a cancelled task keeps running.
     if "asyncio.wait_for(" in text:
         yield "use asyncio.timeout"
     for node in nodes:

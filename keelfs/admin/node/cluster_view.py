@@ -251,7 +251,7 @@ def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cl
         node.name
         for node, member in zip(nodes, membership.members, strict=True)
         if not all(
-            map(is_same_address, (node.peer, node.client, node.admin), (member.peer, member.client, member.admin), strict=False)
+            map(is_same_address, (node.peer, node.client, node.admin), (member.peer, member.client, member.admin), strict=True)
         )
     ]
     nodes.sort(key=lambda node: node.name)

@@ -110,7 +110,7 @@ class CopyCounts(NamedTuple):
     def joined(parts: Iterable[CopyCounts]) -> CopyCounts:
         total = CopyCounts()
         for part in parts:
-            total = CopyCounts._make(map(operator.add, total, part, strict=False))
+            total = CopyCounts._make(map(operator.add, total, part, strict=True))
         return total
 
 
@@ -232,7 +232,7 @@ class MirrorCopier:
             seen = SliceSet()
             for piece in self._client.slices_in_use(copies=True):
                 index, now_ns = max(index, piece.source_index), max(now_ns, piece.source_ns)
-                for candidate in map(Slice, piece.used, piece.sizes, piece.volumes, strict=False):
+                for candidate in map(Slice, piece.used, piece.sizes, piece.volumes, strict=True):
                     _keep_oldest(self._samples, candidate)
                     if candidate.number in seen or candidate.number <= after or (pair := self._pair(candidate.volume)) is None:
                         continue
@@ -443,7 +443,7 @@ class MirrorCopier:
         began_s = self._clock()
         oldest: dict[int, Slice] = {}
         for piece in self._client.slices_in_use(copies=True):
-            for used in map(Slice, piece.used, piece.sizes, piece.volumes, strict=False):
+            for used in map(Slice, piece.used, piece.sizes, piece.volumes, strict=True):
                 _keep_oldest(oldest, used)
         self._samples = {volume: oldest[volume] for volume in (*self._samples, *oldest) if volume in oldest}
         # Samples may be deleted constantly. Delay the next probe, so that replacing them takes at most a tenth of the time.
@@ -514,7 +514,7 @@ class MirrorCopier:
             return False
         arrived = {
             new_slice
-            for new_slice in map(Slice, reply.slices, reply.sizes, reply.volumes, strict=False)
+            for new_slice in map(Slice, reply.slices, reply.sizes, reply.volumes, strict=True)
             if self._pair(new_slice.volume) is not None
         }
         while self._checks:  # merge the results, because a scan does not know about blocks that were lost after it began

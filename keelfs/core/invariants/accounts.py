@@ -192,7 +192,7 @@ def owners(state: State, counts: Counts) -> dict[bytes, usage.Cost]:
     recount = dict.fromkeys(counts.owners(), usage.Cost())
     for (volume, uid, gid), cost in state.workspace.map("counting owners", partial(_owned, state), state.parts):
         for key in (keys.owner(volume, keys.USER, uid), keys.owner(volume, keys.GROUP, gid)):
-            recount[key] = usage.Cost(*map(operator.add, recount.get(key, usage.Cost()), cost, strict=False))
+            recount[key] = usage.Cost(*map(operator.add, recount.get(key, usage.Cost()), cost, strict=True))
     return recount
 
 

@@ -101,7 +101,7 @@ class Counts:
                 self.wrong[key] = None
                 continue
             withheld = (
-                Usage(*map(min, stored.withheld, self.repeated(row), strict=False)) if stored.is_active else budgets.NOTHING
+                Usage(*map(min, stored.withheld, self.repeated(row), strict=True)) if stored.is_active else budgets.NOTHING
             )
             self._add_repeated(row, withheld, -1)
             if (doubt := stored._replace(backlogs=backlogs[directory], withheld=withheld)) != stored:

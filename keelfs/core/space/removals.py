@@ -110,7 +110,7 @@ class Removals:
             return False
         overhang = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
         total = budgets.plus(Usage(*used(account)), overhang)
-        return any(map(min, overhang, budgets.excess(total, account.limits.quota), strict=False))
+        return any(map(min, overhang, budgets.excess(total, account.limits.quota), strict=True))
 
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
         """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""

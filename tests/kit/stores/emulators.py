@@ -6,7 +6,6 @@ import base64
 import fcntl
 import hashlib
 import json
-import os
 import shutil
 import sys
 import uuid
@@ -22,23 +21,21 @@ from urllib.parse import parse_qsl, quote, urlsplit
 import pytest
 
 from keelfs.objects.stores import make_store
-from keelfs.tls.certificates import make_all
 from tests.kit.real import debian
-from tests.kit.real.programs import CACHE
-from tests.kit.stores.fake_store import Call, FakeStore, google_key
+from tests.kit.real.programs import CACHE, npm, path_with_node
+from tests.kit.stores.fake_store import Call, FakeStore, certificates, google_key
 from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
 from tests.kit.stores.strict_front import DOMAINS, NEW_REGION, StrictFront
 
 MARKS: Final = (pytest.mark.clouds, pytest.mark.full)
 EMULATED: Final = [pytest.param(name, marks=MARKS) for name in ("minio", "azurite", "gcs")]
 
-_CONDA: Final = ("minio-server=2025.01.20.14.49.07", "nodejs=26")
+_CONDA: Final = ("minio-server=2025.01.20.14.49.07",)
 _NPM: Final = ("azurite@3.38.0",)
 _PYPI: Final = ("gcp-storage-emulator==2026.7.19", "google-cloud-storage>=3,<4")
 PREFIX: Final = CACHE / f"clouds-{hashlib.sha256(repr((_CONDA, _NPM, _PYPI, sys.version_info[:2])).encode()).hexdigest()[:8]}"
 #: Starts a Python that has the packages of _PYPI.
 PYTHON: Final = ("env", f"PYTHONPATH={PREFIX}/python", sys.executable)
-_NODE: Final = ("env", f"PATH={PREFIX}/bin:{os.defpath}")
 _EMPTY_UPLOAD: Final = b"--b\r\n\r\n{}\r\n--b\r\nContent-Type: application/octet-stream\r\n\r\n\r\n--b--"
 _AZURE_KEY: Final = base64.b64encode(b"the key of the account").decode()
 
@@ -51,7 +48,7 @@ def install() -> None:
             return
         shutil.rmtree(PREFIX, ignore_errors=True)
         debian.run("micromamba", "create", "-y", "-q", "-p", PREFIX, "--override-channels", "-c", "conda-forge", *_CONDA)
-        debian.run(*_NODE, "npm", "install", "--prefix", PREFIX / "npm", "--no-audit", "--no-fund", "--ignore-scripts", *_NPM)
+        npm("install", "--prefix", PREFIX / "npm", *_NPM)
         debian.run(sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--target", PREFIX / "python", *_PYPI)
         (PREFIX / "complete").touch()
 
@@ -64,8 +61,7 @@ class Emulators(ExitStack):
         install()
         self._servers = self.enter_context(Processes(folder))
         self._folder = folder
-        authority, self._certificate = make_all(folder, ["store"], ["127.0.0.1"])
-        self._certificate.write_text(self._certificate.read_text() + (folder / "store.key").read_text())
+        authority, self._certificate = certificates(folder)
         self._front = _XmlFront(self._certificate, lambda: self._gcs)
         self.enter_context(self._front.running())
         self.s3 = self.enter_context(StrictFront(self._certificate, lambda: self.minio, NEW_REGION).running())
@@ -111,7 +107,9 @@ class Emulators(ExitStack):
         port, program = free_port(), f"{PREFIX}/npm/node_modules/.bin/azurite-blob"
         options = ("--inMemoryPersistence", "--disableTelemetry", "--skipApiVersionCheck", "--silent", "--blobPort", str(port))
         tls = ("--cert", str(self._certificate), "--key", str(self._certificate))
-        return self._start(port, *_NODE, f"AZURITE_ACCOUNTS=keelfs:{_AZURE_KEY}", program, *options, *tls)
+        return self._start(
+            port, "env", f"PATH={path_with_node()}", f"AZURITE_ACCOUNTS=keelfs:{_AZURE_KEY}", program, *options, *tls
+        )
 
     @cached_property
     def _gcs(self) -> int:

@@ -112,7 +112,7 @@ def _store(path: Path) -> None:
     """Write and sync a file in a subprocess, to avoid a deadlock.
 
     If this process had the file open, any new child would inherit it, and closing it would wait for the fake store, which is a
-    thread of this process. Python 3.11.2 runs no thread until the child has closed its descriptors.
+    thread of this process.
     """
     subprocess.run(["dd", "if=/dev/zero", f"of={path}", "bs=100000", "count=1", "conv=fsync", "status=none"], check=True)
 

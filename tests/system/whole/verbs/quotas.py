@@ -186,7 +186,7 @@ def compare_quotas(step: Step) -> None:
 def _mismatch(what: str, row: _Row, bounds: du.Bounds) -> Iterator[str]:
     use = du.Use(row["bytes_used"], row["inodes_used"])
     text = f"{what} has {use}, but {bounds}"
-    assert all(map(operator.ge, use, bounds.named, strict=False)), text
+    assert all(map(operator.ge, use, bounds.named, strict=True)), text
     if not bounds.admit(use):
         yield text
 
