@@ -149,10 +149,13 @@ class Tenants[State: Expiring]:
         return list(self._tenants.values())
 
     async def start(self) -> None:
-        """Connect all keys. Raises ClientError if all of them fail, which indicates a general problem."""
+        """Connect all keys. Raises ClientError if all of them fail, which indicates a general problem.
+
+        A RefusedKey is none: it has reached its volume, its holder learns the reason, and a corrected file applies at once.
+        """
         tenants = self.all()
         await asyncio.gather(*(tenant.connect() for tenant in tenants))
-        failures = [tenant.failure for tenant in tenants if tenant.failure is not None]
+        failures = [tenant.failure for tenant in tenants if tenant.failure and not isinstance(tenant.failure, RefusedKey)]
         if failures and len(failures) == len(tenants):
             raise failures[0]
 
