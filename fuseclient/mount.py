@@ -188,8 +188,8 @@ class MountConfig(ClientConfig):
 
 def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
     """Mount, serve until unmounted, and return the exit code. Calls `ready` once the mount answers. Raises ClientError."""
-    if config.driver not in _DRIVERS:
-        raise ClientError(f"there is no driver {config.driver!r}; use {' or '.join(_DRIVERS)}", exit_code=ExitCode.USAGE)
+    if config.driver not in DRIVERS:
+        raise ClientError(f"there is no driver {config.driver!r}; use {' or '.join(DRIVERS)}", exit_code=ExitCode.USAGE)
     if config.consistency not in CONSISTENCY:
         raise ClientError(
             f"--consistency {config.consistency!r} is not one of {', '.join(CONSISTENCY)}", exit_code=ExitCode.USAGE
@@ -306,7 +306,7 @@ async def _serve_parts(
         log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
         ready()
 
-    serving = _DRIVERS[config.driver](config, options, operations, meter)
+    serving = DRIVERS[config.driver](config, options, operations, meter)
     async with serving as driver, _passthrough(config, meta, data, files, driver, operations):
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
@@ -614,7 +614,7 @@ async def _pyfuse3_driver(
     yield Pyfuse3Driver(config.mountpoint, operations, options, meter, acl=operations.acl)
 
 
-_DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}
+DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}
 
 
 async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:

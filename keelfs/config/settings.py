@@ -109,9 +109,6 @@ class Settings:
         """Parse the store's timeout and rate limits. Raises ClientError."""
         from keelfs.client.blocks.settings import StoreLimits  # imported late, because few commands need it
 
-        def error_for(name: str) -> Callable[[str], ClientError]:
-            return lambda reason: ClientError(f"{name}: {reason}", exit_code=ExitCode.USAGE)
-
         if not (timeout_s := parse_duration(self.store_timeout, error_for("store_timeout"))):
             raise error_for("store_timeout")("it must be above 0; write for example 30s or 10m")
 
@@ -202,6 +199,11 @@ settings: Final = lru_cache(maxsize=1)(read_settings)
 
 def _variable(name: str) -> str:
     return f"KEELFS_{name.upper()}"
+
+
+def error_for(name: str) -> Callable[[str], ClientError]:
+    """Return the `error` for a parser that reads the setting `name`."""
+    return lambda reason: ClientError(f"{name}: {reason}", exit_code=ExitCode.USAGE)
 
 
 def _empty(name: str) -> ClientError:

@@ -42,12 +42,30 @@ class Kernel:
 
 @dataclass(frozen=True, slots=True)
 class Fuse:
-    """The result of a trial mount: the kernel's protocol version and InitFlags, or an `error`."""
+    """The result of a trial mount: the kernel's protocol version and InitFlags, or an `error`.
+
+    `needed` is False if the question is about a mount that exists, or about a server.
+    """
 
     minor: int = 0
     flags: int = 0
     error: str = ""
     needed: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class MountSettings:
+    """Why a mount without options would refuse this user's settings, if it would, and where they are from."""
+
+    error: str = ""
+    origin: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeKey:
+    """Why this user's key, or the lack of one, does not suit a volume. Empty if it does."""
+
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +212,7 @@ class Grants:
     name: str
     grants: tuple[Grant, ...]
     now_s: float
+    wants_mount: bool = False
 
 
 # a cluster

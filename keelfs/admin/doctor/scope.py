@@ -65,16 +65,20 @@ class Remote:
 
 @dataclass(frozen=True, slots=True)
 class DoctorScope:
-    """What the doctor examines. `logs` lists possible log files besides those of the mounts."""
+    """What the doctor examines. `logs` lists possible log files besides those of the mounts.
+
+    `wants_mount` is False if the user has asked about a mount that exists, or about a server's data directory.
+    """
 
     mounts: tuple[MountTableEntry, ...] = ()
     directories: tuple[DataDirectory, ...] = ()
     remote: Remote | None = None
     logs: tuple[Path, ...] = ()
+    wants_mount: bool = True
 
     @property
     def is_running_here(self) -> bool:
-        """Whether a mount or a server was found here. If not, the user probably wants to mount here."""
+        """Whether a mount or a server was found here. It has its own keys, which this command may lack."""
         return bool(self.mounts or self.directories)
 
 
@@ -91,10 +95,11 @@ def scope_of(target: str, admin_at: str) -> DoctorScope:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
         data_dirs = _servers_of(remote)
         remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
-        return _scope([mount], data_dirs, remote)
-    data_dirs, remote = _by_directory(Path(os.path.abspath(target)))
+        return replace(_scope([mount], data_dirs, remote), wants_mount=False)
+    data_dirs, remote = _by_directory(directory := Path(os.path.abspath(target)))
     remote = replace(remote, admins=tuple(admin_at.split(","))) if admin_at else remote
-    return _scope([entry for entry in keelfs_mounts() if _is_mount_of(entry, remote)], data_dirs, remote)
+    scope = _scope([entry for entry in keelfs_mounts() if _is_mount_of(entry, remote)], data_dirs, remote)
+    return replace(scope, wants_mount=data_dirs != [directory])
 
 
 def _scope(mounts: Sequence[MountTableEntry], data_dirs: Sequence[Path], remote: Remote | None) -> DoctorScope:

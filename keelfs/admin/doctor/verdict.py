@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+#: Begins the text of a warning that the summary must repeat.
+CANNOT_MOUNT: Final = "this user cannot mount"
 
 
 class Status(enum.StrEnum):

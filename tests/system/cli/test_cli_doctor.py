@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import resource
 import select
 import signal
@@ -13,6 +14,7 @@ import sys
 import tarfile
 import threading
 import time
+from functools import partial
 
 import pytest
 
@@ -25,6 +27,8 @@ from keelfs.tls.certificates import make_client, renew
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import ALICE
 from tests.kit.servers.planted_secrets import PLANTED, planted_log
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3
@@ -371,3 +375,28 @@ def test_doctor_reports_dropped_large_packets_and_a_small_mtu(home):
         lab.heal()
         run("ip", "-n", lab.namespace(CLIENT), "link", "set", "eth0", "mtu", 1000)
         assert "MTU is only 1000" in doctor(cluster.url, **run_options).text_of("mtu", "warning")
+
+
+@pytest.mark.full
+@pytest.mark.needs("other-users", "fuse")
+def test_doctor_never_tells_a_user_who_cannot_mount_that_there_are_no_problems(home):
+    def report_of(process):
+        assert "no problems" not in process.stdout, process.stdout
+        return process.stdout
+
+    with Cluster(home) as cluster:
+        cluster.start()
+        secret, store = cluster.url_of("secret"), f"file://{home}/secret"
+        keelfs("volume", "key", "create", home / "key")
+        keelfs("format", secret, "--store", store, "--key-file", home / "key")
+        run = partial(keelfs, "doctor", *LONG_TIMEOUT, check=False)
+        assert "the volume is encrypted" in report_of(run(secret))
+        assert doctor(secret, env=os.environ | {"KEELFS_KEY_FILE": str(home / "key")}).text_of("volume-key", "ok")
+        for name, value in (("cache_size", "lots"), ("cache_dir", str(home / "key/below"))):
+            assert f"{name}: " in report_of(run(cluster.url, env=os.environ | {f"KEELFS_{name.upper()}": value}))
+        report = Report(keelfs_as(ALICE, "doctor", cluster.url, "--json", *LONG_TIMEOUT, check=False))
+        assert "mount as the user who owns the store" in report.text_of("store", "problem"), report
+        without_fuse = ["unshare", "-m", "sh", "-c", 'mount --bind /dev/null /dev/fuse && exec "$@"', "-"]
+        for target, finding in (((), r"problem +fuse "), ((cluster.data(),), r"warning +fuse ")):
+            words = [*without_fuse, sys.executable, "-m", "keelfs", "doctor", *target, *LONG_TIMEOUT]
+            assert re.search(finding, report_of(subprocess.run(words, capture_output=True, text=True, check=False)))

@@ -107,7 +107,9 @@ class ClusterProbes:
             self._ask(address, lambda client: client.grants(certificate.name), steps=1) for address in self._remote.admins
         ]:
             if not isinstance(reply := probe.result(), facts.Unknown):
-                fact = facts.Grants(certificate.name, tuple(map(grant.decode, reply.grants_json)), time.time())
+                grants = tuple(map(grant.decode, reply.grants_json))
+                wants_mount = self._scope.wants_mount and self._remote.url is not None
+                fact = facts.Grants(certificate.name, grants, time.time(), wants_mount)
                 probes.note(facts.Grants, certificate.name, fact)
                 return {own_grant.role for own_grant in fact.grants if not own_grant.has_expired(fact.now_s)}
             reason = reply.reason

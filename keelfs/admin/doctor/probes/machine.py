@@ -24,7 +24,7 @@ from google.protobuf.internal import api_implementation
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probe import Probes
-from keelfs.admin.doctor.probes import credentials
+from keelfs.admin.doctor.probes import credentials, mount_settings
 from keelfs.admin.doctor.scope import LOCK, DataDirectory, DoctorScope
 from keelfs.admin.node import node_settings, processes
 from keelfs.admin.node.node_directory import UNFINISHED_NAME
@@ -51,9 +51,11 @@ _BLOCKERS: Final = {
 def observe(probes: Probes, scope: DoctorScope) -> None:
     probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
     if not pods.in_server_pod():  # nobody mounts there, and nobody could
-        trial = partial(fuse_offer, needed=not scope.is_running_here)
+        trial = partial(fuse_offer, needed=scope.wants_mount)
         probes.observe(facts.Fuse, "", trial, math.ceil(_TRIAL_S / probes.limit_s))
         probes.observe(facts.UserMounts, "", _user_mounts)
+        if scope.wants_mount:
+            probes.observe(facts.MountSettings, "", mount_settings.check)
     probes.observe(facts.Python, "", _python)
     probes.observe(facts.MemoryFacts, "", _memory)
     probes.observe(facts.ClockSync, "", _clock_sync)

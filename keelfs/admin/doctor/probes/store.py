@@ -25,11 +25,13 @@ from keelfs.admin.doctor.scope import Remote
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.data.keyring import Keyring
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings as site_settings
 from keelfs.objects import ownership, policies
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
@@ -67,6 +69,8 @@ def observe(probes: Probes, remote: Remote, urls: Sequence[VolumeUrl], *, needs_
             probes.note(facts.StoreFacts, name, facts.Unknown("without a session, the volume's store is not known"))
         else:
             probes.note(facts.SessionFacts, name, facts.SessionFacts(attached.terms))
+            if needs_keys and url == remote.url:
+                probes.observe(facts.VolumeKey, name, partial(_volume_key, attached.settings), steps=2)
             _observe_stores(
                 probes, url.volume, attached, writes=not (remote.read_only or attached.terms.read_only), keys=needs_keys
             )
@@ -127,6 +131,14 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
             probes.observe(facts.SpaceFacts, url, partial(_space, directory_of(url)))
 
 
+def _volume_key(volume: VolumeSettings) -> facts.VolumeKey:
+    try:
+        Keyring(volume, site_settings().key_source()).unlock()
+    except ClientError as error:
+        return facts.VolumeKey(str(error))
+    return facts.VolumeKey()
+
+
 def _policies(url: str, prefixes: Sequence[str], limit_s: float) -> facts.StorePolicies:
     return facts.StorePolicies(tuple(policies.check(url, prefixes=prefixes, limit_s=limit_s)))
 
@@ -153,6 +165,11 @@ def _direct(
     except NoCredentials:
         reason = f"this command has no credentials for the store; as for a mount, set {BucketUrl.of(url).cloud.credentials}"
         return facts.Unknown(reason, failed=needs_keys)
+    except (ObjectStoreError, PermissionError) as error:
+        # A missing permission would only skip the check, but it keeps this user from mounting.
+        if needs_keys and PermissionError in (type(error), type(error.__cause__)):
+            return facts.Unknown(f"{error}; mount as the user who owns the store, or use a bucket", failed=True)
+        raise
 
 
 def _presigned(signed: str) -> facts.StoreFacts:

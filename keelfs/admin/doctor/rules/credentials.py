@@ -7,11 +7,11 @@ import stat
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
-from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
+from keelfs.admin.doctor.verdict import CANNOT_MOUNT, Verdicts, ok, problem, warning
 from keelfs.base import pods
 from keelfs.base.printable import quoted
 from keelfs.base.wording import age_text
-from keelfs.core.access.grant import Grant
+from keelfs.core.access.grant import Grant, Role
 from keelfs.metaserver.access.tokens import SKEW_S
 from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
@@ -68,6 +68,16 @@ def grants(fact: facts.Grants) -> Verdicts:
             yield warning(f"{_grant_text(grant)} expires on {date(grant.expires_s)}", advice)
         else:
             yield ok(_grant_text(grant))
+    roles = {grant.role for grant in fact.grants if not grant.has_expired(fact.now_s)}
+    if fact.wants_mount and roles and not roles & {Role.ADMIN, Role.MOUNT}:
+        yield warning(f"{CANNOT_MOUNT}, because {fact.name} has no grant for that", advice)
+
+
+def volume_key(fact: facts.VolumeKey) -> Verdicts:
+    if fact.error:
+        yield warning(f"{CANNOT_MOUNT} this volume: {fact.error}", "to check a key, set KEELFS_KEY_FILE or KEELFS_KEY_COMMAND")
+    else:
+        yield ok("this user has the key, or the volume needs none")
 
 
 def _grant_text(grant: Grant) -> str:

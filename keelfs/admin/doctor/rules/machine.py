@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from keelfs.admin.doctor import facts
-from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
+from keelfs.admin.doctor.verdict import CANNOT_MOUNT, Status, Verdict, Verdicts, ok, problem, warning
 from keelfs.base import pods
 from keelfs.base.descriptor_limit import WANTED
 from keelfs.base.printable import quoted
@@ -77,9 +77,9 @@ def fuse(fact: facts.Fuse) -> Verdicts:
     if not fact.error:
         yield ok(f"a trial mount works, with protocol 7.{fact.minor}")
     elif fact.needed:
-        yield problem("this user cannot mount here", fact.error)
+        yield problem(f"{CANNOT_MOUNT} here", fact.error)
     else:
-        yield skipped(f"this user cannot mount here: {fact.error}")
+        yield warning(f"{CANNOT_MOUNT} here", fact.error)
 
 
 def fuse_features(fact: facts.Fuse) -> Verdicts:
@@ -111,6 +111,13 @@ def allow_other(fact: facts.UserMounts) -> Verdicts:
     else:
         advice = "if others need them, as root: echo user_allow_other >> /etc/fuse.conf; then mount with -o allow_other"
         yield warning("only this user can access its mounts", advice)
+
+
+def settings(fact: facts.MountSettings) -> Verdicts:
+    if fact.error:
+        yield warning(f"{CANNOT_MOUNT} with these settings: {fact.error}", f"correct it in {fact.origin}")
+    else:
+        yield ok("a mount accepts the settings")
 
 
 def python(fact: facts.Python) -> Verdicts:

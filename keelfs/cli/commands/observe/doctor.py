@@ -14,6 +14,7 @@ from keelfs.admin.doctor.bundle import CONTENTS_NOTICE
 from keelfs.admin.doctor.checks import CHECKS
 from keelfs.admin.doctor.examination import examine
 from keelfs.admin.doctor.probe import run_in_child
+from keelfs.admin.doctor.verdict import CANNOT_MOUNT
 from keelfs.base.console import emit_json, say, show
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
@@ -61,5 +62,6 @@ def _show(document: dict[str, Any]) -> None:
             if finding["advice"]:
                 show(f"{_INDENT}-> {finding['advice']}")
     names = ", ".join(dict.fromkeys(finding["check"] for finding in findings if finding["status"] == "problem"))
-    problems = f"{counted(counts['problem'], 'problem', 'problems')} ({names})" if names else "no problems"
+    otherwise = CANNOT_MOUNT if any(finding["text"].startswith(CANNOT_MOUNT) for finding in findings) else "no problems"
+    problems = f"{counted(counts['problem'], 'problem', 'problems')} ({names})" if names else otherwise
     show(f"{problems}, {counted(counts['warning'], 'warning', 'warnings')}, {counts['ok']} ok, {counts['skipped']} skipped")

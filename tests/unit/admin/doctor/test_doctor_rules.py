@@ -65,6 +65,7 @@ HEALTHY = (
     ),
     *(f.NodeClock(70, 69), f.Versions("1", (("n1", "1"),), ("1",)), mirror(lag_ms=50), f.Hints(())),
     *(f.StoreFacts("write", 0.05), f.StoreClock(0.9, 0.5), f.StorePolicies(()), f.UserMounts(True, "", False, False)),
+    *(f.MountSettings(), f.VolumeKey()),
 )
 
 #: Each case has a fact, and describes the single non-ok finding that it must cause: check, status, and part of its text or
@@ -72,7 +73,9 @@ HEALTHY = (
 CASES = (
     (f.Kernel("4.19.0-27-amd64"), "kernel", "problem", "Linux 5.4"),
     (f.Fuse(error="modprobe fuse"), "fuse", "problem", "modprobe fuse"),
-    (f.Fuse(error="no device", needed=False), "fuse", "skipped", "no device"),
+    (f.Fuse(error="no device", needed=False), "fuse", "warning", "no device"),
+    (f.MountSettings("cache_size: 'x' is not a size", "keelfs.toml"), "settings", "warning", "correct it in keelfs.toml"),
+    (f.VolumeKey("the volume is encrypted"), "volume-key", "warning", "cannot mount this volume"),
     (replace(FUSE, flags=WANTED & ~InitFlag.HANDLE_KILLPRIV_V2), "fuse-features", "warning", "each write costs"),
     (replace(FUSE, flags=WANTED & ~InitFlag.HAS_EXPIRE_ONLY, minor=31), "fuse-features", "warning", "at most 20 ms"),
     (f.UserMounts(False, "", False, True), "fusermount", "warning", "install the package fuse3"),
