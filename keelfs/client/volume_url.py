@@ -113,7 +113,7 @@ class VolumeUrl:
         return self.volume == other.volume and bool(shared_addresses(self.addresses, other.addresses))
 
     def __str__(self) -> str:
-        tail = "/" + quote_from_bytes(self.subdir, safe=_PLAIN_PATH) if self.subdir else ""
+        tail = "/" + escaped_path(self.subdir) if self.subdir else ""
         return f"{SCHEME}{','.join(map(str, self.addresses))}/{self.volume}{tail}"
 
 
@@ -154,6 +154,11 @@ async def follow_junctions[T](url: VolumeUrl, attempt: Callable[[VolumeUrl], Awa
             url = next_url
 
 
+def escaped_path(path: bytes) -> str:
+    """Spell a path as a part of a volume's URL."""
+    return quote_from_bytes(path, safe=_PLAIN_PATH)
+
+
 def parse_address(text: str) -> Address:
     """Parse `host`, `host:port`, `[v6]` or `[v6]:port`. Raises ClientError."""
     match = _HOST.match(text)
@@ -183,7 +188,7 @@ def _addresses(url: str, authority: str) -> tuple[Address, ...]:
 def _subdir(url: str, text: str) -> bytes:
     if _BAD_ESCAPE.search(text):
         raise _invalid_url(url, "a '%' in it is not followed by two hexadecimal digits (a plain '%' is written %25)")
-    parts = [unquote_to_bytes(part) for part in text.split("/") if part]
+    parts = [unquote_to_bytes(part.encode(errors="surrogateescape")) for part in text.split("/") if part]
     for part in parts:
         if part in {b".", b".."} or b"/" in part or b"\0" in part or len(part) > NAME_MAX:
             raise _invalid_url(url, f"{part[:NAME_MAX]!r} cannot be the name of a directory")

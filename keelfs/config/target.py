@@ -25,7 +25,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounts
 from keelfs.base.user_namespace import has_host_ids
 from keelfs.client.commands import attributes
-from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
+from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, escaped_path, parse_address
 from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
@@ -145,6 +145,11 @@ def is_path(target: str) -> bool:
 def names_volume(target: str) -> bool:
     """Return whether a target names a volume or a path in one, rather than only a server."""
     return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
+
+
+def below(target: str, relative: str | bytes) -> str:
+    """Append a relative path to a URL or a path, so that the result is a target too."""
+    return os.path.join(target, escaped_path(os.fsencode(relative)) if target.startswith(SCHEME) else os.fsdecode(relative))
 
 
 def settings_for(target: str) -> Settings:

@@ -23,6 +23,8 @@ def directory_of(url: str) -> Path:
 
 def require_whole(url: str) -> None:
     """Refuse a URL from a user if a part of its path would be dropped or altered. Raises ClientError."""
+    if re.search("[\udc80-\udcff]", url):
+        raise ClientError("the path of a store must be UTF-8; choose another one", exit_code=ExitCode.USAGE)
     if url.lower().startswith("file:"):
         path = url.partition(":")[2].removeprefix("//")
         is_altered = re.search(r"[?#\t\r\n]", path) or unquote(path) != unquote(path, errors="surrogateescape")

@@ -24,7 +24,8 @@ from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_age, parse_size
 from keelfs.base.wording import counted, second_text, size_text
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
-from keelfs.config.target import place_of, volume_path
+from keelfs.client.volume_url import SCHEME, escaped_path
+from keelfs.config.target import below, place_of, volume_path
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS, OUTSIDE_BUCKET, BucketPart
 from keelfs.core.snapshots.numbering import split
 from keelfs.protos import scan_pb2
@@ -120,14 +121,15 @@ def find(
         unused_ns=_age_ns(unused),
     )
     scan = _Scan(target, admin_at)
-    top = os.fsencode(os.path.join(target, ""))
     terminator = b"\0" if null else b"\n"
     is_text = long or as_json or (sys.stdout.isatty() and not null)
     for piece in scan.pieces(scan_pb2.ScanRequest(find=scan_pb2.FindFiles(conditions=conditions, details=long or as_json))):
         for batch in piece.found:
-            directory = top + batch.directory
+            directory, names = os.fsencode(below(target, batch.directory)), batch.names
+            if target.startswith(SCHEME):
+                names = b"\0".join(escaped_path(file_name).encode() for file_name in names.split(b"\0"))
             if is_text:
-                paths = [os.fsdecode(directory + file_name) for file_name in batch.names.split(b"\0")]
+                paths = [os.fsdecode(directory + file_name) for file_name in names.split(b"\0")]
                 lines = (
                     map(_json_line if as_json else _long_line, paths, batch.details, strict=False)
                     if batch.details
@@ -135,7 +137,7 @@ def find(
                 )
                 sys.stdout.write("\n".join(lines) + "\n")
             else:
-                sys.stdout.buffer.write(directory + batch.names.replace(b"\0", terminator + directory) + terminator)
+                sys.stdout.buffer.write(directory + names.replace(b"\0", terminator + directory) + terminator)
         sys.stdout.flush()
     scan.finish()
 

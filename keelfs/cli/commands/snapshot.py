@@ -24,7 +24,7 @@ from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff
 from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshots import COUNTS, SnapshotDetails, Snapshots
-from keelfs.config.target import link_advice, volume_path
+from keelfs.config.target import below, link_advice, volume_path
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.mount_client import MountCalls, calls_for
@@ -77,7 +77,7 @@ def create(target: PathArgument, name: _NameArgument, cross: CrossOption = False
 
     attached_volumes = _attached(target, cross=True) if cross else {}
     has_junctions = with_snapshots(target, f"create the snapshot {name}", work)
-    _report(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
+    _report(target, name, f"is created; read it in {below(target, f'.snapshots/{name}')}", as_json)
     for url, display_path in attached_volumes.items():
         with_snapshots(url, f"create the snapshot {name}", work)
         say(f"the snapshot {name} of {display_path} is created, at a slightly later moment")
@@ -100,7 +100,7 @@ def _attached(target: str, *, cross: bool) -> dict[str, str]:
         say("the snapshot stops at any junctions below the directory; only the admin port can list them")
         return {}
     junction.report_skipped("the snapshot", [] if cross else junctions)
-    paths = {attached: os.path.join(target, attached.path) for attached in junctions}
+    paths = {attached: below(target, attached.path) for attached in junctions}
     return {
         path if isinstance(client, MountCalls) else junction.root_of(url, attached): path for attached, path in paths.items()
     }

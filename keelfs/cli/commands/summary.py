@@ -12,7 +12,7 @@ from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.wording import size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption
-from keelfs.config.target import located, place_of, volume_path
+from keelfs.config.target import below, located, place_of, volume_path
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import admin_pb2
 from keelfs.rpc.mount_client import calls_for, location_for
@@ -97,9 +97,7 @@ def summary(
         return
     rows = _rows(reply, target)
     if attached_summaries:
-        rows += [
-            row for attachment, tree in attached_summaries.items() for row in _rows(tree, os.path.join(target, attachment.path))
-        ]
+        rows += [row for attachment, tree in attached_summaries.items() for row in _rows(tree, below(target, attachment.path))]
         roots = [tree.nodes[0] for tree in (reply, *attached_summaries.values())]
         size, files, dirs = (sum(getattr(root, field) for root in roots) for field in ("bytes", "files", "dirs"))
         rows.append(("(all volumes)", size_text(size), files, dirs))
