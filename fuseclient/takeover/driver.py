@@ -258,7 +258,7 @@ class RecordingDriver(KernelDriver):
         if route.opcode in _OPENING:
             file_ino, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
             if (volume := self._tree.volume_of(file_ino)) is not None:
-                volume.records.opened(file_ino, opened.fh, unique & _UNIQUE_MASK)
+                volume.records.opened(file_ino, opened.fh, unique & _UNIQUE_MASK, opened.writers)
         super()._send(unique, route, ino, request, pid, value, reply)
         # Drop the request's outcomes only after the reply. Until then the kernel could resend it (invariant T3).
         if self._recorded.open:

@@ -30,6 +30,7 @@ CACHED: Final = 131  # a bitmap of inodes that the kernel can read without sendi
 REQUEST: Final = 132  # a waiting request that the kernel cannot resend. Head: unique, and the wrapped key if it is encrypted
 POSITION: Final = 133  # head: the highest position in history that the volume's sessions were shown
 CONFIRMED: Final = 134  # head: the number up to which the changes under leases have had early replies
+WRITER: Final = 135  # a user who has made some of a file's recorded writes
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"
@@ -52,7 +53,9 @@ CHANGE_HEAD: Final = struct.Struct("<QQQQ")
 WRITE_HEAD: Final = struct.Struct("<QqQqQ??")  # inode, offset, unique, mtime, version, append, kill_priv; data: the bytes
 OUTCOME_HEAD: Final = struct.Struct("<Q")  # unique; then the name of the operation. Data: Response
 TRIES_HEAD: Final = struct.Struct("<QId")  # unique, blame for crashes (driver.py), monotonic time of the last attempt
-HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique
+HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique; data: the UID of its user, if it can write
+UID: Final = struct.Struct("<I")
+WRITER_HEAD: Final = struct.Struct("<QI")  # inode, uid
 LOCK_HEAD: Final = struct.Struct("<QBQQ")  # inode, kind, owner, handle
 PAGE_HEAD: Final = struct.Struct("<Q")  # the number of the page; data: its bitmap
 CONFIRMED_HEAD: Final = struct.Struct("<Q")

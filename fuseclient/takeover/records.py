@@ -44,6 +44,7 @@ class OpenHandle(NamedTuple):
     ino: int
     unique: int
     slot: int
+    writers: tuple[int, ...]
 
 
 class _RecordedTruncations(Truncations):
@@ -92,12 +93,14 @@ class VolumeRecords:
 
     def _load(self, records: list[SlotRecord]) -> None:
         changes: list[SlotRecord] = []
+        writers: list[SlotRecord] = []
         loaders: dict[int, Callable[[SlotRecord], None]] = {
             kinds.SESSION: self.changes.load_session,
             kinds.CHANGE: changes.append,
             kinds.BATCH: changes.append,
             kinds.WRITE: self.writes.load,
             kinds.ENCRYPTED_WRITE: self.writes.load,
+            kinds.WRITER: writers.append,
             kinds.HANDLE: self._load_handle,
             kinds.LOCK: self._load_lock,
             kinds.WAIT: self._load_wait,
@@ -116,11 +119,14 @@ class VolumeRecords:
                 self.slots.drop(record.slot)
             else:
                 raise DamagedRecords(f"a record is of the unknown kind {record.kind}")
+        for record in writers:
+            self.writes.load_writer(record)
         self.changes.load(changes)
 
     def _load_handle(self, record: SlotRecord) -> None:
         ino, fh, unique = kinds.HANDLE_HEAD.unpack(record.head)
-        self.handles[fh] = OpenHandle(ino, unique, record.slot)
+        writers = tuple([uid for (uid,) in kinds.UID.iter_unpack(self.slots.data(record.slot))])
+        self.handles[fh] = OpenHandle(ino, unique, record.slot, writers)
 
     def _load_lock(self, record: SlotRecord) -> None:
         ino, kind, owner, fh = kinds.LOCK_HEAD.unpack(record.head)
@@ -211,15 +217,16 @@ class VolumeRecords:
 
     # --- open files
 
-    def opened(self, ino: int, fh: int, unique: int) -> None:
+    def opened(self, ino: int, fh: int, unique: int, writers: tuple[int, ...] = ()) -> None:
         """Record a new file handle. Call this before the reply that gives it to the kernel (invariant T5)."""
-        slot = self.slots.put(kinds.HANDLE, self.slots.next_order(), kinds.HANDLE_HEAD.pack(ino, fh, unique))
-        self.handles[fh] = OpenHandle(ino, unique, slot)
+        head, data = kinds.HANDLE_HEAD.pack(ino, fh, unique), b"".join(map(kinds.UID.pack, writers))
+        slot = self.slots.put(kinds.HANDLE, self.slots.next_order(), head, data)
+        self.handles[fh] = OpenHandle(ino, unique, slot, writers)
 
     def keep(self, fh: int) -> None:
         """Record a writable handle again, once it is clear that it lost nothing when its session ended."""
         if (handle := self._unrecorded_writers.pop(fh, None)) is not None:
-            self.opened(handle.ino, fh, handle.unique)
+            self.opened(handle.ino, fh, handle.unique, handle.writers)
 
     def closed(self, fh: int) -> None:
         self._unrecorded_writers.pop(fh, None)

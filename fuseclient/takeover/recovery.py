@@ -79,11 +79,11 @@ async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> No
 
 def _reopen_files(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
     """Add the inherited files to the file table, with their handles and locks. `attrs` has their encoded attributes."""
-    handles: dict[int, set[int]] = {ino: set() for ino in attrs}
-    for fh, handle in records.handles.items():
-        handles[handle.ino].add(fh)
+    handles: dict[int, dict[int, tuple[int, ...]]] = {ino: {} for ino in attrs}
     for key, lock_handles in records.locks.items():
-        handles.get(key.ino, set()).update(lock_handles)
+        handles.get(key.ino, {}).update(dict.fromkeys(lock_handles, ()))
+    for fh, handle in records.handles.items():
+        handles[handle.ino][fh] = handle.writers
     open_files = [files.table.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
@@ -106,7 +106,9 @@ async def _replay_writes(writes: RecordedWrites, file: OpenFile) -> None:
         writes.replaying = write
         try:
             data = memoryview(writes.data(write))
-            waiting = file.data.write(_offset(file, write), data, write.kill_priv, append=write.append)
+            waiting = file.data.write(
+                _offset(file, write), data, write.kill_priv, append=write.append, writers=tuple(inherited.writers)
+            )
             file.data.mtime_ns = write.mtime_ns
         finally:
             writes.replaying = None

@@ -109,6 +109,12 @@ class RecordedWrites:
             self._requests.expect(unique)
             self._requests.earlier[unique][WRITTEN] = pb.Response(bytes_done=size)
 
+    def load_writer(self, record: SlotRecord) -> None:
+        """Call this after all writes are loaded. A worker may have died between dropping those and their writers."""
+        ino, uid = kinds.WRITER_HEAD.unpack(record.head)
+        if ino not in self.inherited or self.inherited[ino].writers.setdefault(uid, record.slot) != record.slot:
+            self.slots.drop(record.slot)
+
     def encrypt_with(self, data_keys: Iterable[bytes]) -> None:
         """Encrypt recorded writes with the newest of `data_keys` (oldest first). An unencrypted volume has no keys."""
         self._data_keys = list(data_keys)
@@ -174,11 +180,12 @@ class RecordedWrites:
 class FileWrites:
     """The recorded writes of one open file. Implements WriteLog (data/writer.py)."""
 
-    __slots__ = ("_queues", "_volume_writes", "ino", "mark")
+    __slots__ = ("_queues", "_volume_writes", "ino", "mark", "writers")
 
     def __init__(self, writes: RecordedWrites, ino: int) -> None:
         self.ino = ino
         self.mark = 0
+        self.writers: dict[int, int] = {}  # the slots of their records, by uid
         self._volume_writes = writes
         self._queues: tuple[deque[RecordedWrite], deque[RecordedWrite]] = (deque(), deque())  # other writes, appends
 
@@ -194,6 +201,12 @@ class FileWrites:
         slot = writes.put(order, head, data)
         self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv, user=USER.get()))
         return writes.account_for(len(data))
+
+    def written_by(self, writers: tuple[int, ...]) -> None:
+        for uid in writers:
+            if uid not in self.writers:
+                slots = self._volume_writes.slots
+                self.writers[uid] = slots.put(kinds.WRITER, slots.next_order(), kinds.WRITER_HEAD.pack(self.ino, uid))
 
     def dated(self, mtime_ns: int) -> None:
         replaying = self._volume_writes.replaying
@@ -229,6 +242,8 @@ class FileWrites:
             self._volume_writes.drop(queue.popleft())
         if not any(self._queues):
             self._volume_writes.files.discard(self)
+            while self.writers:
+                self._volume_writes.slots.drop(self.writers.popitem()[1])
 
     def version(self) -> int:
         """The file's version at its last recorded write."""

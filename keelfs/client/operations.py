@@ -93,6 +93,7 @@ class Opened(NamedTuple):
     direct_io: bool = False
     backing: int = 0  # the kernel's ID of the backing file, if any (docs/concepts/passthrough.md)
     cache_listing: bool = False  # the kernel may keep the directory's entries in its page cache
+    writers: tuple[int, ...] = ()  # the user whom writes through the handle name, for a takeover
 
 
 class DirItem(NamedTuple):

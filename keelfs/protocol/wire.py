@@ -62,6 +62,7 @@ READDIR_DEFAULT: Final = 1024
 ALLOCATION_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
+WRITERS_MAX: Final = 256
 DIGEST_BYTES: Final = 32
 DETAIL_CHARS_MAX: Final = 256  # the error message stored in a receipt
 #: A request up to this size goes into the log as it was received; see `without_padding`.
@@ -220,6 +221,12 @@ def _check_run(m: meta_pb2.Run) -> None:
         if not is_step(step, kind):
             raise FsError(errno.EINVAL, f"this {kind or 'empty request'} cannot be a step of a run; send it alone")
         _check(getattr(step, kind), kind)
+        _check_writers(step)
+
+
+def _check_writers(request: meta_pb2.Request) -> None:
+    if len(request.writers) > WRITERS_MAX:
+        raise FsError(errno.E2BIG, f"a change names {len(request.writers)} writers; the limit is {WRITERS_MAX}")
 
 
 def is_step(request: meta_pb2.Request, kind: str) -> bool:
@@ -428,6 +435,8 @@ def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
     """
     message = getattr(request, kind)
     _check(message, kind)
+    if request.writers:
+        _check_writers(request)
     if request.ticket:
         _check_ticket(request, kind)
     return CHANGES[kind].decode(message)

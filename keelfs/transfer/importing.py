@@ -148,7 +148,7 @@ class Import:
         if not self._options.dry_run:
             with await self._tree.create_unnamed(parent, 0o666) as file:
                 if isinstance(choice, Pinned):
-                    await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
+                    await self._in_place.fill(file.ino, self._tree.uid, choice, self._parts, self._report.advance)
                     mtime_ns = choice.mtime_ns
                 elif self._packs.takes(foreign.size):
                     async with self._parts:

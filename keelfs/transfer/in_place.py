@@ -115,7 +115,9 @@ class InPlace:
             return "a lifecycle rule will delete it"
         return Pinned(pin, foreign.size, fetched.mtime_ns) if fetched.size == foreign.size else _DIFFERENT_OBJECT
 
-    async def fill(self, ino: int, pinned: Pinned, slots: asyncio.Semaphore, advance: Callable[[int], None]) -> None:
+    async def fill(
+        self, ino: int, writer: int, pinned: Pinned, slots: asyncio.Semaphore, advance: Callable[[int], None]
+    ) -> None:
         """Make an empty file refer to the object, with one slice per chunk. Raises FsError, ObjectStoreError."""
 
         async def chunk(offset: int) -> None:
@@ -123,7 +125,7 @@ class InPlace:
             size = min(CHUNK_BYTES, pinned.size - offset)
             await self._threads.run(self._put, pinned.reference._replace(offset=offset), number, size)
             new_slice = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
-            await run_to_completion(self._service.commit(ino, [new_slice], 0, False))
+            await run_to_completion(self._service.commit(ino, [new_slice], 0, False, writers=(writer,)))
             self._service.settled(number)
             advance(size)
 

@@ -55,6 +55,7 @@ class TransferTree:
         self._paths = paths
         self._files = paths.files
         self._caller = paths.caller
+        self.uid = paths.caller.uid
         self._umask = umask()
 
     async def top(self, path: bytes) -> Attr:

@@ -86,6 +86,8 @@ class Guard:
             rule.extra_check(self, message)
         if self.grant.users and kind in wire.CHANGES:
             self._replace_user(kind, message)
+            if request.writers:
+                self._replace_writers(request)
 
     def allows(self, request: pb.Request, kind: str) -> bool:
         """Whether `check` passes."""
@@ -174,6 +176,12 @@ class Guard:
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
         return error if is_removed else Forbidden(error.errno, error.detail)
+
+    def _replace_writers(self, request: pb.Request) -> None:
+        """Keep a client from blaming others. Its change is not refused, because programs have been told that it succeeded."""
+        users = self.grant.users
+        claimed = request.writers[: wire.WRITERS_MAX]
+        request.writers[:] = users[:1] if self.grant.squash else [uid for uid in claimed if uid in users]
 
     def _replace_user(self, kind: str, message: Any) -> None:
         if hasattr(message, "kill_priv") and self.excludes_root:

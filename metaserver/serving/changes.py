@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.core import machine
+from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does
 from keelfs.core.entry import (
     ROOT,
@@ -175,6 +176,10 @@ class LoggedChanges:
         is_late = self.leases.is_late(session.id) if request.at_ns else bool(request.seen)
         if is_late:
             request.late = True
+            raw = request.SerializeToString()
+        if request.writers and not formats.has_0_6(self.queries.txn):
+            # Each writer is a change in the changelog. A node of 0.5.0 would count them differently, and misread cursors.
+            request.ClearField("writers")
             raw = request.SerializeToString()
         if kind == "mkdir" and request.mkdir.claims and not request.at_ns:
             request.mkdir.claims = stream.leases and self.lessor.may_grant(stream.volume, session.id)

@@ -78,11 +78,19 @@ class FileData(Protocol):
         """Whether to flush before this write, so that appended and other data are not mixed."""
 
     def write(
-        self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False, appender: Appender | None = None
+        self,
+        offset: int,
+        data: memoryview,
+        kill_priv: bool,
+        *,
+        append: bool = False,
+        appender: Appender | None = None,
+        writers: tuple[int, ...] = (),
     ) -> Awaitable[None] | None:
         """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space.
 
         An append has an `appender` if its system call may continue. Flushes then wait for the end of that call.
+        The commit of the data names the users in `writers`.
         """
 
     def end_call(self) -> None:

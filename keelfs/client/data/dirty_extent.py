@@ -83,6 +83,7 @@ class DirtyExtent:
     digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
     # The storage class of the extent's own slice. It is None until a block of at least CLASS_BYTES_MIN is uploaded.
     storage_class: str | None = None
+    writers: tuple[int, ...] = ()  # the users who wrote to the file before the flush that has closed it, and after the last one
 
     def put(self, offset: int, data: memoryview) -> int:
         """Write `data` at `offset`, which must be unfrozen and at most `length`. Return the growth of memory use in bytes."""

@@ -31,7 +31,7 @@ from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.draft import DraftPiece
 from keelfs.client.data.reader import Reader
 from keelfs.client.data.transfers import Transfers
-from keelfs.client.data.writer import SmallWrites, WriteLog, Writer, WriterHooks
+from keelfs.client.data.writer import SmallWrites, WriteLog, Writer, WriterHooks, union
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import chunk_ranges, extent_ranges
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceToCommit
@@ -180,25 +180,39 @@ class StoredFile:
         return dirty.tail is not None and offset + length > dirty.tail
 
     def write(
-        self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False, appender: Appender | None = None
+        self,
+        offset: int,
+        data: memoryview,
+        kill_priv: bool,
+        *,
+        append: bool = False,
+        appender: Appender | None = None,
+        writers: tuple[int, ...] = (),
     ) -> Awaitable[None] | None:
         if offset < 0 or offset + len(data) > FILE_SIZE_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
         if append:
             self._appends += 1
-            return self._writer.append(offset, data, kill_priv, appender)
+            return self._writer.append(offset, data, kill_priv, appender, writers)
         small, budget = self._small, self._transfers.budget
         if small is None or offset != len(small.data) or self._committed.size:
-            return self._writer.write(offset, data, kill_priv)
+            return self._writer.write(offset, data, kill_priv, writers)
         if not 0 < len(data) < min(small.limit_bytes - offset, budget.limit_bytes - budget.used):
-            return self._writer.write(offset, data, kill_priv)
+            return self._writer.write(offset, data, kill_priv, writers)
         if not offset:
             self._hooks.dirtied(self)
+            small.writers = writers
+        elif writers != small.writers:
+            small.writers = union(small.writers, writers)
         small.data += data
         self._budget.take(len(data))
         small.written_ns = small.mtime_ns = now_ns = self._service.now_ns()
         small.kill_priv |= kill_priv
-        return None if self._log is None else self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
+        if self._log is None:
+            return None
+        waiting = self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
+        self._log.written_by(writers)
+        return waiting
 
     def end_call(self) -> None:
         if self._appends:
@@ -300,7 +314,9 @@ class StoredFile:
             log.commits(log.mark, 0)
         spills = size > self._settings.inline_bytes
         dated = small.mtime_ns > small.written_ns
-        commit = self._service.commit_here(self.ino, bytes(small.data), small.mtime_ns, small.kill_priv, spills, dated)
+        commit = self._service.commit_here(
+            self.ino, bytes(small.data), small.mtime_ns, small.kill_priv, spills, dated, small.writers
+        )
         if commit is None:
             return None
         small.data.clear()

@@ -66,6 +66,9 @@ class WriteLog(Protocol):
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
         """Record a write. Returns an awaitable if the writer has to wait for buffer space."""
 
+    def written_by(self, writers: tuple[int, ...]) -> None:
+        """Record that these users have made some of the recorded writes."""
+
     def dated(self, mtime_ns: int) -> None:
         """Record the mtime that the next commit will set."""
 
@@ -105,6 +108,7 @@ class SmallWrites:
     limit_bytes: int
     data: bytearray = field(default_factory=bytearray)
     kill_priv: bool = False
+    writers: tuple[int, ...] = ()
     written_ns: int = 0
     mtime_ns: int = 0
 
@@ -132,6 +136,7 @@ class Writer:
         self._hooks = hooks
         self._committing = asyncio.Lock()
         self._kill_priv = False
+        self._writers: tuple[int, ...] = ()  # the users who have written since the extents were last closed
         self._failed = False
         self._commits_stopped = False
         self._has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
@@ -146,21 +151,26 @@ class Writer:
         self._budget.take(self.dirty.write(0, 0, memoryview(small.data)))
         self._budget.give(len(small.data))
         self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
+        self._writers = small.writers
 
-    def append(self, offset: int, data: memoryview, kill_priv: bool, appender: Appender | None) -> Awaitable[None] | None:
+    def append(
+        self, offset: int, data: memoryview, kill_priv: bool, appender: Appender | None, writers: tuple[int, ...]
+    ) -> Awaitable[None] | None:
         """Like `write`, for an append. Pass the `appender` if the system call may continue (append_call.py)."""
         if self._call is None and appender is not None:
             self._call = AppendCall(self._close_extents)
         if self._call is None:
-            return self.write(offset, data, kill_priv, append=True)
+            return self.write(offset, data, kill_priv, writers, append=True)
         self._call.before_append()
-        return self._call.after_append(len(data), appender, self.write(offset, data, kill_priv, append=True))
+        return self._call.after_append(len(data), appender, self.write(offset, data, kill_priv, writers, append=True))
 
     def end_call(self) -> None:
         if self._call is not None:
             self._call.end()
 
-    def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
+    def write(
+        self, offset: int, data: memoryview, kill_priv: bool, writers: tuple[int, ...], *, append: bool = False
+    ) -> Awaitable[None] | None:
         """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for buffer space."""
         if self._failed:
             raise self._failure()
@@ -169,6 +179,7 @@ class Writer:
         dirty = self.dirty
         if not dirty:
             self._hooks.dirtied()
+            self._writers = ()
         chunk, pos = divmod(offset, CHUNK_BYTES)
         if pos + len(data) <= CHUNK_BYTES:
             grown = dirty.write(chunk, pos, data, append=append)
@@ -180,10 +191,13 @@ class Writer:
         self._budget.take(grown)
         self.written_ns = self.mtime_ns = self._service.now_ns()
         self._kill_priv = self._kill_priv or kill_priv
+        if writers != self._writers:
+            self._writers = union(self._writers, writers)
         if dirty.ready:
             self._submit()
         if self.log is not None:
             waiting = self.log.wrote(offset, data, self.mtime_ns, append=append, kill_priv=kill_priv)
+            self.log.written_by(writers)
             if waiting is not None:
                 return waiting
         return self._wait_for_buffer() if self._budget.over else None
@@ -239,6 +253,9 @@ class Writer:
         """Close all dirty extents, and start their uploads. Returns the position of the write log."""
         self.dirty.close_for_write_back(self._service.write_back_bytes(self._ino))
         self.dirty.close_all()
+        for extent in self.dirty.closed():
+            extent.writers = extent.writers or self._writers
+        self._writers = ()
         if self.dirty.ready:
             self._submit()
         return 0 if self.log is None else self.log.mark
@@ -435,9 +452,18 @@ class Writer:
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         dated = self.mtime_ns > self.written_ns
+        # An extent can fill up, and so close itself, between `_close_extents` and the flush that has waited for it.
+        writers = union(*[extent.writers or self._writers for extent in batch])
         try:
             attr = await self._service.commit(
-                self._ino, slices, self.mtime_ns, kill_priv, append=append, spills=batch[0].write_back, dated=dated
+                self._ino,
+                slices,
+                self.mtime_ns,
+                kill_priv,
+                append=append,
+                spills=batch[0].write_back,
+                dated=dated,
+                writers=writers,
             )
         except BaseException as error:
             self._kill_priv = self._kill_priv or kill_priv
@@ -455,6 +481,11 @@ class Writer:
         # The leader puts appended data at the true end of the file, which another mount may have moved.
         moved = append and attr.fields.size != last.chunk * CHUNK_BYTES + last.pos + last.length
         self._hooks.committed(attr, slices, moved)
+
+
+def union(*writers: tuple[int, ...]) -> tuple[int, ...]:
+    """The users of all these tuples, in order and without duplicates."""
+    return tuple({uid: None for users in writers for uid in users})
 
 
 def _carriers(extents: Iterable[DirtyExtent]) -> list[Carrier]:

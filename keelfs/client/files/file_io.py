@@ -120,7 +120,7 @@ class FileIo:
         except BaseException:
             self._table.closed(file)
             raise
-        opened = self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr, caller)
         if response.existed:
             self._track_new_size(file, opened.fh, caller.pid, is_certain=file.opens == 1)
         else:
@@ -180,7 +180,7 @@ class FileIo:
         # class.
         if not flags & os.O_EXCL:
             file.data.parent = parent
-        opened = self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr, caller)
         self._track_new_file(file, opened.fh)
         return attr, opened
 
@@ -191,10 +191,14 @@ class FileIo:
         self.trash.note_open(ino, caller)
         attr = self._attrs.get(ino)
         if attr is not None and not writes and not caller.enforce:
-            opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
+            opened = (
+                self._open_leased(attr, flags, caller) if self._meta.is_leased(ino) else self._open_cached(attr, flags, caller)
+            )
             if opened is not None:
                 return opened
-        elif attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
+        elif (
+            attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags, caller))
+        ):
             self._track_size(self._files[ino], opened.fh, attr)
             return opened
         if writes and self.terms is not None:
@@ -213,7 +217,7 @@ class FileIo:
         except BaseException:
             self._table.closed(file)
             raise
-        opened = self._opened(file, flags, attr)
+        opened = self._opened(file, flags, attr, caller)
         if flags & os.O_TRUNC:
             self._track_new_size(file, opened.fh, caller.pid, is_certain=True)
         elif flags & os.O_ACCMODE:
@@ -244,7 +248,7 @@ class FileIo:
         self._open_cache.put(attr.ino, version := data_version_of(attr), first)
         return OpenCacheEntry(version, first)
 
-    def _open_leased(self, attr: Attr, flags: int) -> Opened | None:
+    def _open_leased(self, attr: Attr, flags: int, caller: Caller) -> Opened | None:
         """Open a leased file without a request, because no other mount can have changed it.
 
         Returns None if the kernel does not have the file's current pages.
@@ -256,9 +260,9 @@ class FileIo:
         if not file.holds:
             self._meta.hold(file.ino)
             file.holds = 1
-        return self._opened(file, flags, attr)
+        return self._opened(file, flags, attr, caller)
 
-    def _open_cached(self, attr: Attr, flags: int) -> Opened | None:
+    def _open_cached(self, attr: Attr, flags: int, caller: Caller) -> Opened | None:
         """Open a file without waiting for the server, which is notified in the background if the file stays open.
 
         Returns None if cached opens are not allowed now, if another mount may be writing the file, or if neither its pages nor
@@ -283,9 +287,9 @@ class FileIo:
             file.first_map = first
         if not file.holds:
             self._late_holds.add(file)
-        return self._opened(file, flags, attr)
+        return self._opened(file, flags, attr, caller)
 
-    def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
+    def _opened(self, file: OpenFile, flags: int, attr: Attr, caller: Caller) -> Opened:
         ino, version = file.ino, attr.data_version
         # Another open may have been told to drop the old pages. Only a READ proves that the kernel has done so.
         keeps_pages = self._cache.pages.get(ino) == version and (file.opens == 1 or file.has_pages)
@@ -309,11 +313,12 @@ class FileIo:
                 file.atime_due = True
         file.may_be_mapped |= flags & os.O_ACCMODE == os.O_RDWR
         file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
-        fh = self._handles.open_file(file, flags)
+        writers = (caller.uid,) if flags & os.O_ACCMODE else ()
+        fh = self._handles.open_file(file, flags, writers)
         is_shared = file.opens > max(1, file.readers) or self._writers.elsewhere.get(ino)  # with a writer, here or elsewhere
         if is_shared and file.has_page_readers and (in_kernel := self._cache.kernel_file(file)) is not None:
             self._cache.following.begin(ino, in_kernel.kernel)
-        return Opened(fh, keeps_pages, bool(flags & DIRECT_IO))
+        return Opened(fh, keeps_pages, bool(flags & DIRECT_IO), writers=writers)
 
     def _bypasses_page_cache(self, file: OpenFile, flags: int, attr: Attr) -> bool:
         """Return whether a new handle gets FOPEN_DIRECT_IO. docs/internals/decisions/0102-appends.md gives the reasons."""
@@ -487,7 +492,7 @@ class FileIo:
             )
             if not is_slow:
                 try:
-                    waiting = self._put(file, offset, data, kill_priv, flags, append=append)
+                    waiting = self._put(handle, offset, data, kill_priv, flags, append=append)
                 except FsError:
                     self._note_refused(ino, offset, count, flags)
                     raise
@@ -511,18 +516,23 @@ class FileIo:
         return append or self._meta.connected or self.denied
 
     def _put(
-        self, file: OpenFile, offset: int, data: memoryview, kill_priv: bool, flags: int, *, append: bool
+        self, handle: Handle, offset: int, data: memoryview, kill_priv: bool, flags: int, *, append: bool
     ) -> Awaitable[None] | None:
         """Put a write into the buffer. Returns an awaitable if the writer must wait for buffer space."""
+        file = handle.file
         if file.writing != APPENDS and (append or not file.writing):
             self._writers.begin(file, appends=append)
-        waiting = self._append(file, offset, data, kill_priv, flags) if append else file.data.write(offset, data, kill_priv)
+        if append:
+            waiting = self._append(handle, offset, data, kill_priv, flags)
+        else:
+            waiting = file.data.write(offset, data, kill_priv, writers=handle.writers)
         file.clears_set_id = file.clears_set_id or kill_priv
         file.refusal = None
         return waiting
 
-    def _append(self, file: OpenFile, offset: int, data: memoryview, kill_priv: bool, flags: int) -> Awaitable[None] | None:
+    def _append(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool, flags: int) -> Awaitable[None] | None:
         """Put an append into the buffer. `offset` is the end of the file as the kernel knows it."""
+        file = handle.file
         size, count, in_kernel = file.data.size, len(data), self._cache.kernel_file(file)
         appender = None
         self._cache.follow(file)
@@ -532,7 +542,7 @@ class FileIo:
                 kernel, ino = in_kernel.kernel, file.ino
                 may_wait_for_read = partial(kernel.may_wait_for_read, ino, offset + count)
                 appender = Appender(kernel, ino, lambda: file.queued_writes > 0 or kernel.has_write(ino), may_wait_for_read)
-        waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender)
+        waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender, writers=handle.writers)
         if offset > size and self._cache.kernel is not None:  # the kernel's size will be beyond the end of the file
             self._cache.kernel.invalidate_inode(file.ino, data=True, old_size=offset + count)
         self._drop_appended(file, offset, count, flags)
@@ -596,7 +606,7 @@ class FileIo:
         if self._reservation.limited and count:
             count = await self._reserve(handle, file.data.append_at if append else offset, count, flags)
         self._handles.require_unfenced(fh)  # the session may have ended while the write waited
-        return count, self._put(file, offset, memoryview(data)[:count], kill_priv, flags, append=append)
+        return count, self._put(handle, offset, memoryview(data)[:count], kill_priv, flags, append=append)
 
     async def _reserve(self, handle: Handle, offset: int, count: int, flags: int) -> int:
         """Decide the quota of a write, and return how many bytes may be written. Raises FsError if none may."""
@@ -732,7 +742,9 @@ class FileIo:
         async with file.exclusive:
             self._handles.require_unfenced(fh)
             while True:
-                _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
+                _, response = await self._change_range(
+                    file, change.offset, pb.Request(fallocate=change, writers=self._named(fh))
+                )
                 if not 0 < response.bytes_done < change.length:
                     break
                 change.offset += response.bytes_done
@@ -777,12 +789,17 @@ class FileIo:
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=kill_priv)
             async with target.exclusive:
                 self._handles.require_unfenced(fh2)
-                _, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
+                _, response = await self._change_range(target, offset2, pb.Request(copy_range=change, writers=self._named(fh2)))
                 count = response.bytes_done
         if count and not flags_of(fh) & os.O_NOATIME:
             self._times.note_implied_read_if_due(ino)
         await self._finish_range(ino2, fh2)
         return count
+
+    def _named(self, fh: int) -> tuple[int, ...]:
+        """The writers that a change through this handle names."""
+        handle = self._handles.files.get(fh)
+        return () if handle is None else self._meta.attachment.writers_to_name(handle.writers)
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Change a range with `_change`. If the chunk at `offset` has too many extents, compact it and try again."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Mapping
 from typing import Final
 
 from keelfs.base.bounded import Recent
@@ -153,21 +153,21 @@ class FileTable:
             self.mark_lost(fh)
         return handle
 
-    def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
+    def adopt(self, attr: Attr, handles: Mapping[int, tuple[int, ...]]) -> OpenFile:
         """Register an open file and its handles from the previous worker, after a takeover.
 
-        The session must already hold the file open. Call `closed` afterwards.
+        `handles` has the writers of each. The session must already hold the file open. Call `closed` afterwards.
         """
         file = self.opening(attr)
         file.holds = 1
         file.has_pages = True
         file.unlinked = not is_named(attr)
         file.refresh(attr)
-        for fh in handles:
+        for fh, writers in handles.items():
             file.opens += 1
             file.is_read |= flags_of(fh) & os.O_ACCMODE != os.O_WRONLY
             file.may_be_mapped |= flags_of(fh) & os.O_ACCMODE == os.O_RDWR
-            self._handles.files[fh] = Handle(file, flags_of(fh))
+            self._handles.files[fh] = Handle(file, flags_of(fh), writers)
         if file.appenders:
             self._writers.begin(file, appends=True)
         return file

@@ -332,11 +332,14 @@ class Handle:
     - `fenced`: writes are refused, because a lock or data of this handle may be lost.
     - `is_reader`: the handle counts in the file's `readers`.
     - `is_appending`: it counts in `unclosed_appenders`.
+    - `writers`: the user who has opened it, if known. Its writes count as theirs, because the kernel writes pages back without
+      a user, and pyfuse3 never tells one.
     """
 
-    __slots__ = ("fenced", "file", "flags", "is_appending", "is_reader", "losses", "writable")
+    __slots__ = ("fenced", "file", "flags", "is_appending", "is_reader", "losses", "writable", "writers")
 
-    def __init__(self, file: OpenFile, flags: int) -> None:
+    def __init__(self, file: OpenFile, flags: int, writers: tuple[int, ...] = ()) -> None:
+        self.writers = writers
         self.file = file
         self.flags = flags
         self.writable = bool(flags & os.O_ACCMODE)
@@ -447,9 +450,9 @@ class Handles:
         if self.is_lost(fh) if handle is None else handle.fenced:
             raise FsError(errno.EIO, "this handle has lost data or a lock, or its file was set aside; open it again")
 
-    def open_file(self, file: OpenFile, flags: int) -> int:
+    def open_file(self, file: OpenFile, flags: int, writers: tuple[int, ...] = ()) -> int:
         fh = next(self._numbers) << _FLAG_BITS | _bits_of(flags)
-        self.files[fh] = Handle(file, flags)
+        self.files[fh] = Handle(file, flags, writers)
         return fh
 
     def open_dir(self, ino: int) -> int:

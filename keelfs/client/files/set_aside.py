@@ -273,7 +273,7 @@ class SetAsideFiles:
         ino = Attr((await self._change(tmpfile=pb.TmpFile(parent=name[0], mode=0o600, cred=owner))).attr).ino
         try:
             async for offset, block in draft.blocks(self._block_bytes):
-                await self._store(ino, offset, block)
+                await self._store(ino, owner.uid, offset, block)
             valid = FATTR_SIZE | FATTR_MODE | FATTR_MTIME
             mtime_ns = fields.mtime_s * NS + fields.mtime_nsec
             mtime_ns = max(min(mtime_ns, 2**63 - 1), -(2**63))
@@ -286,14 +286,15 @@ class SetAsideFiles:
         finally:
             self.meta.release(ino)
 
-    async def _store(self, ino: int, offset: int, block: bytes) -> None:
+    async def _store(self, ino: int, writer: int, offset: int, block: bytes) -> None:
         slice_id = await self.meta.slice_ids.next()
         chunk, pos = divmod(offset, CHUNK_BYTES)
         size = len(block)
         try:
             digest = await self._data.transfers.pack_uploader.put(slice_id, 0, block, lambda: True)
             new_slice = pb.NewSlice(chunk=chunk, pos=pos, slice=slice_id, size=size, len=size, digests=digest)
-            await self._change(commit_slices=pb.CommitSlices(ino=ino, slices=[new_slice]))
+            writers = self.meta.attachment.writers_to_name((writer,))
+            await self._change(commit_slices=pb.CommitSlices(ino=ino, slices=[new_slice]), writers=writers)
         finally:
             self.meta.slice_ids.settled(slice_id)
 

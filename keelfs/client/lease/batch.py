@@ -8,6 +8,7 @@ replay them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -48,6 +49,7 @@ class _File:
     create: pb.Request
     attr: bytes
     commit: pb.CommitSlices | None = None
+    writers: Sequence[int] = ()  # of the commit and the preallocation
     preallocated: int = 0
     valid: int = 0
     is_final: bool = False
@@ -88,11 +90,11 @@ class Batch:
         `attr` has the inode's attributes after the change. `acl_bytes` is an upper bound on the size of its directory's ACLs.
         """
         if kind == "commit_slices":
-            fits = self._merge_commit(request.commit_slices, attr)
+            fits = self._merge_commit(request.commit_slices, request.writers, attr)
         elif kind == "setattr":
             fits = self._merge_setattr(request.setattr, attr)
         elif kind == "fallocate":
-            fits = self._merge_fallocate(request.fallocate, attr)
+            fits = self._merge_fallocate(request.fallocate, request.writers, attr)
         else:
             fits = not self.is_full and begins_batch(request, kind) and self._add_step(request, kind, attr, acl_bytes)
         if fits:
@@ -128,10 +130,12 @@ class Batch:
         )
         return True
 
-    def _merge_commit(self, commit: pb.CommitSlices, attr: bytes) -> bool:
+    def _merge_commit(self, commit: pb.CommitSlices, writers: Sequence[int], attr: bytes) -> bool:
         file = self.files.get(commit.ino)
         # A CreateFile step has room for only one slice, at the start of the file.
         if file is None or file.is_final or file.commit is not None or len(commit.slices) != 1:
+            return False
+        if file.preallocated and writers != file.writers:
             return False
         piece = commit.slices[0]
         inline_bytes = self._inline_bytes + (0 if commit.spills else len(piece.data) + len(piece.digests))
@@ -143,15 +147,17 @@ class Batch:
             if self._reserved_bytes and commit.pool != self._pool:
                 return False
             self._pool, self._reserved_bytes = commit.pool, self._reserved_bytes + commit.reserved_bytes
-        file.commit, file.attr, self._inline_bytes = commit, attr, inline_bytes
+        file.commit, file.writers, file.attr, self._inline_bytes = commit, writers, attr, inline_bytes
         self.is_full |= inline_bytes >= _INLINE_FULL
         return True
 
-    def _merge_fallocate(self, change: pb.Fallocate, attr: bytes) -> bool:
+    def _merge_fallocate(self, change: pb.Fallocate, writers: Sequence[int], attr: bytes) -> bool:
         file = self.files.get(change.ino)
         if file is None or file.is_final or change.mode != KEEP_SIZE or change.offset or change.length > SPILL_MAX:
             return False
-        file.preallocated, file.attr = max(file.preallocated, change.length), attr
+        if (file.preallocated or file.commit is not None) and writers != file.writers:
+            return False
+        file.preallocated, file.writers, file.attr = max(file.preallocated, change.length), writers, attr
         return True
 
     def _merge_setattr(self, change: pb.SetAttr, attr: bytes) -> bool:
@@ -180,7 +186,9 @@ class Batch:
         run.pool, run.reserved_bytes = self._pool, self._reserved_bytes
         for step in self._steps:
             if isinstance(step, _File):
-                inline_bytes += _fill_create_step(run.steps.add(at_ns=step.create.at_ns).create_file, step)
+                inline_bytes += _fill_create_step(
+                    run.steps.add(at_ns=step.create.at_ns, writers=step.writers).create_file, step
+                )
             else:
                 run.steps.append(step)
         return request if inline_bytes <= INLINE_MAX else None

@@ -385,7 +385,7 @@ class Router:
 
     def _ask_again(self, request: pb.Request, kind: str, request_id: int, is_exclusive: bool) -> _Answer:
         """Route a change once more, without what `_change_locally` has added to it."""
-        original = pb.Request(id=request_id)
+        original = pb.Request(id=request_id, writers=request.writers)
         (message := getattr(original, kind)).CopyFrom(getattr(request, kind))
         if kind in footprint.CREATING:
             message.ino = 0

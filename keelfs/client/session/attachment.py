@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from keelfs.client.session.terms import Terms
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protocol.wire import WRITERS_MAX
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import STAMPED
 
@@ -36,6 +37,10 @@ class Attachment:
     #: Why the servers refuse changes that the grant allows, as at a cluster that was replaced.
     read_only_reason: str = ""
     format: int = 0  # of the state (core/cluster/formats.py)
+
+    def writers_to_name(self, writers: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the value of Request.writers. A leader of 0.5.0 would log it without checking it against the grant."""
+        return writers[:WRITERS_MAX] if self.format else ()
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:

@@ -83,17 +83,19 @@ class MetaSliceService:
         append: bool = False,
         spills: bool = False,
         dated: bool = False,
+        writers: tuple[int, ...] = (),
     ) -> Attr:
         """Add the slices to the file, durably and in this order. Their objects must be durable already.
 
         With `append`, the first slice is placed at the end of the file, and the others keep their distance from it. With
-        `dated`, the mtime may be in the future.
+        `dated`, the mtime may be in the future. `writers` are the users whose data this is.
 
         After a Refusal no slice is committed; after any other error the outcome is unknown. A Refusal with EOPNOTSUPP means
         that the data cannot be inline.
         """
         parts = [slices] if spills or len(slices) == 1 else list(_parts(slices))
-        requests = [_commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in parts]
+        writers = self._client.attachment.writers_to_name(writers)
+        requests = [_commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated, writers) for part in parts]
         if append:
             return await self._commit_append(ino, requests)
         if len(requests) == 1:
@@ -140,7 +142,7 @@ class MetaSliceService:
                 return Attr(response.attr), False
 
     def commit_here(
-        self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool
+        self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool, writers: tuple[int, ...]
     ) -> tuple[Attr, list[SliceToCommit]] | None:
         """Commit the first bytes of a file inline, if a lease allows that without waiting.
 
@@ -150,7 +152,8 @@ class MetaSliceService:
         if number is None:
             return None
         slices = [SliceToCommit(0, 0, number, len(data), 0, len(data), data, b"")]
-        request = _commit_request(ino, slices, mtime_ns, kill_priv, False, spills, dated)
+        writers = self._client.attachment.writers_to_name(writers)
+        request = _commit_request(ino, slices, mtime_ns, kill_priv, False, spills, dated, writers)
         change, reservation = request.commit_slices, self._reservation
         if reservation is not None and reservation.limited:
             change.pool, change.reserved_bytes = reservation.charge_commit(ino, len(data))
@@ -265,9 +268,16 @@ def committed_bytes(commit: pb.Request) -> int:
 
 
 def _commit_request(
-    ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
+    ino: int,
+    part: Sequence[SliceToCommit],
+    mtime_ns: int,
+    kill_priv: bool,
+    append: bool,
+    spills: bool,
+    dated: bool,
+    writers: tuple[int, ...],
 ) -> pb.Request:
-    request = pb.Request()
+    request = pb.Request(writers=writers)
     change = request.commit_slices  # filled in place: each nested constructor would copy the data again
     change.ino, change.mtime_ns, change.kill_priv, change.append, change.spills = ino, mtime_ns, kill_priv, append, spills
     if dated:

@@ -67,6 +67,7 @@ class LocalSlices(MetaSliceService):
         append: bool = False,
         spills: bool = False,
         dated: bool = False,
+        writers: tuple[int, ...] = (),
     ) -> Attr:
         if self.refuse:
             refused, self.refuse = self.refuse, 0
@@ -76,7 +77,9 @@ class LocalSlices(MetaSliceService):
             slice_ids = {new.slice for new in slices}
             assert not slice_ids & self.committed, "a slice may be gone between two commits"
             assert slice_ids == {new.slice for new in slices if new.data or new.digests}, "a slice in objects needs digests"
-            attr = await super().commit(ino, slices, mtime_ns, kill_priv, append=append, spills=spills, dated=dated)
+            attr = await super().commit(
+                ino, slices, mtime_ns, kill_priv, append=append, spills=spills, dated=dated, writers=writers
+            )
             self.committed |= slice_ids
             self.commits.append((ino, list(slices), kill_priv))
         if lost:
