@@ -31,6 +31,7 @@ keelfs snapshot restore /mnt/keel/dataset v1 labels.csv
 keelfs find /mnt/keel --larger 1GiB --unused 90d
 keelfs usage /mnt/keel --by group
 keelfs watch /mnt/keel/projects
+keelfs watch /mnt/keel/projects/train.yaml --since 2d --user bob
 keelfs warmup /mnt/keel/models/speech --pin
 keelfs import s3://old-data/images /mnt/keel/images
 keelfs export /mnt/keel/results s3://published/results

@@ -2,22 +2,28 @@
 
 The changelog can be read only forwards, and an entry holds anything from one change to thousands. So the search reads windows
 of entries, the newest first. It widens the window while reads are fast, and retries a slow read with a narrower window.
+The server selects the changes, as it does for `keelfs watch`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
+from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import USERS
 from keelfs.protos import changelog_pb2
 from keelfs.rpc.admin_client import AdminClient
-from keelfs.rpc.changes import Change
+from keelfs.rpc.changes import Change, period_ns, require_selection
 
 SHOWN_MAX: Final = 50
 SEARCH_S: Final = 0.5
+#: A search for something in particular may take this many times as long.
+_SELECTIVE_TIMES: Final = 20
 _WINDOW_S: Final = 0.2
 _FIRST_WIDTH: Final = 16
 _GROWTH: Final = 4
@@ -44,10 +50,15 @@ class Place(NamedTuple):
 
 
 class ChangeQuery(NamedTuple):
+    """What a visitor has typed. Every word of `text` must occur in a change, or name its user."""
+
     volume: str  # "" = all
     path: bytes
-    text: str  # every word must occur in the operation, a path, the identity or the client
+    text: str
     before: Place | None  # None = from the newest
+    user: str = ""
+    since: str = ""
+    until: str = ""
 
 
 class FoundChanges(NamedTuple):
@@ -56,33 +67,38 @@ class FoundChanges(NamedTuple):
     has_gap: bool  # changes may be missing in the searched part
 
 
-def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
-    """Search the changelog backwards for matching changes, for a limited time. Raises ClientError."""
-    retained, deadline_s = client.changelog_stat(query.volume), clock() + SEARCH_S
+def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float], now_ns: int = 0) -> FoundChanges:
+    """Search backwards until a page is full, or the time is up. `now_ns` is the time of day. Raises ClientError."""
+    request, retained, first_s = _request(query, now_ns), client.changelog_stat(query.volume), clock()
+    is_selective = any((query.path, query.text, query.user, query.since, query.until))
+    deadline_s = first_s + SEARCH_S * (_SELECTIVE_TIMES if is_selective else 1)
     before = query.before or Place(retained.last)
     start = end = min(before.record if before.item else before.record - 1, retained.last)
-    oldest, width, words = max(retained.first, 1), _FIRST_WIDTH, query.text.lower().split()
+    oldest, width = max(retained.first, 1), _FIRST_WIDTH
     matches: list[changelog_pb2.Change] = []
     has_gap = False
     while end >= oldest and len(matches) <= SHOWN_MAX and (clock() < deadline_s or end == start):
-        after = max(end - width, oldest - 1)
-        request = changelog_pb2.WatchRequest(
-            volume=query.volume, raw_path=query.path, effective_only=True, once=True, after=after, until=end
-        )
-        window: list[changelog_pb2.Change] = []
+        request.after, request.until = max(end - width, oldest - 1), end
+        # Each window has a fixed cost at the server. So the longer a search has taken, the longer a window may take.
+        window_s = max(_WINDOW_S, min(clock() - first_s, deadline_s - clock()))
+        window = deque[changelog_pb2.Change](maxlen=SHOWN_MAX + 1)
         batches = client.watch(request)
-        next(batches)  # the first message has no changes; do not count its round trip as the window's cost
+        opening = next(batches)  # it has no changes; do not count its round trip as the window's cost
+        require_selection(request, opening)
+        has_gap |= opening.has_gap
         began_s = clock()
         for batch in batches:
             has_gap |= batch.has_gap
-            window += [change for change in batch.changes if (change.index, change.item) < before and _matches(change, words)]
-            if width > 1 and batch.index < end and clock() > began_s + _WINDOW_S:
+            window += [change for change in batch.changes if (change.index, change.item) < before]
+            if batch.index == opening.index and not batch.changes:  # the server is still looking for the path's former files
+                began_s = clock()
+            elif width > 1 and batch.index < end and clock() > began_s + window_s:
                 width = max(width // _GROWTH**2, 1)
                 break
         else:
             matches += reversed(window)
-            end = after
-            if clock() < began_s + _WINDOW_S / _GROWTH:
+            end = request.after if opening.index <= request.after else 0  # the server has skipped what is before `since`
+            if clock() < began_s + window_s / _GROWTH:
                 width *= _GROWTH
     changes = list(map(Change.of, matches[:SHOWN_MAX]))
     if len(matches) > SHOWN_MAX:
@@ -90,6 +106,24 @@ def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) 
     return FoundChanges(changes, Place(end + 1, 0) if end >= oldest else None, has_gap)
 
 
-def _matches(change: changelog_pb2.Change, words: list[str]) -> bool:
-    text = f"{change.op} {change.path} {change.new_path} {change.identity} {change.client}".lower()
-    return all(word in text for word in words)
+def _request(query: ChangeQuery, now_ns: int) -> changelog_pb2.WatchRequest:
+    """Return the request for all windows. Raises ClientError."""
+    since_ns, until_ns = period_ns(query.since, query.until, now_ns)
+    return changelog_pb2.WatchRequest(
+        volume=query.volume,
+        raw_path=query.path,
+        effective_only=True,
+        once=True,
+        former_files=True,
+        since_ns=since_ns,
+        until_ns=until_ns,
+        uid=USERS.number(query.user) if query.user else None,
+        words=[changelog_pb2.SearchWord(text=word, uid=_user_named(word)) for word in query.text.split()],
+    )
+
+
+def _user_named(word: str) -> int | None:
+    for name in dict.fromkeys((word, word.lower())):
+        with contextlib.suppress(ClientError):
+            return USERS.number(name)
+    return None

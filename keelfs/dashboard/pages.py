@@ -296,7 +296,8 @@ async def changelog(visit: Visit) -> TemplateContext:
 async def _changes(visit: Visit, volume: str) -> TemplateContext:
     path, before = visit.path(volume), visit.query.text("before")
     place = change_search.Place.parse(before) if before else None
-    query = change_search.ChangeQuery(volume, path, visit.query.text("search"), place)
+    user, since, until = (visit.query.text(field).strip() for field in ("user", "since", "until"))
+    query = change_search.ChangeQuery(volume, path, visit.query.text("search"), place, user, since, until)
     return {"path": path, "results": await visit.ask(questions.CHANGES, query)}
 
 

@@ -109,7 +109,7 @@ def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryRe
 
 
 def _changes(client: AdminClient, query: change_search.ChangeQuery) -> change_search.FoundChanges:
-    return change_search.search(client, query, time.monotonic)
+    return change_search.search(client, query, time.monotonic, time.time_ns())
 
 
 HEALTH: Final = Question(_health, must_be_fresh=True)

@@ -19,10 +19,13 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Self
 
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.moments import parse_past_time
+from keelfs.base.owner_names import USERS
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
 from keelfs.protocol import cursors
@@ -37,6 +40,8 @@ RETRY_TIMEOUT_S: Final = 60.0
 _RETRY_DELAY_S: Final = 0.3
 #: How long to wait for a node that is down, if no other one has the changes.
 _RESTART_S: Final = 10.0
+#: The operations that a user makes, although old records do not name one.
+_WRITES: Final = frozenset({"commit_slices", "fallocate", "copy_range"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +71,8 @@ class Change:
     rescan: bool = False
     index: int = 0  # the record and the number in it, which differ between sites
     item: int = 0
+    action: str = ""  # `op` in words for people
+    machine: str = ""  # the host name in `client`
 
     @classmethod
     def of(cls, message: changelog_pb2.Change) -> Change:
@@ -76,6 +83,8 @@ class Change:
             item=message.item,
             time_ns=message.time_ns,
             op=message.op,
+            action=message.action or message.op,
+            machine=message.machine or message.client.partition(":")[0],
             volume=message.volume,
             path=text_names.read(message, "path") or None,
             new_path=text_names.read(message, "new_path") or None,
@@ -90,6 +99,14 @@ class Change:
             details=json.loads(message.details_json or "{}"),
         )
 
+    @property
+    def who(self) -> tuple[str, str]:
+        """The user and the machine, for people. Either may be empty. An identity stands in where the log has nothing better."""
+        if self.uid is None and self.op not in _WRITES:
+            return ("", self.machine) if self.machine else (self.identity, "")
+        user = "unknown" if self.uid is None else USERS.name(self.uid)
+        return user, self.machine or (self.identity and f"as {self.identity}")
+
     def as_json(self) -> dict[str, Any]:
         """Return the change in the stable schema of docs/reference/changelog.md. `os.fsencode` restores a path's bytes."""
         return {
@@ -97,6 +114,7 @@ class Change:
             "position": self.cursor,
             "time_ns": self.time_ns,
             "op": self.op,
+            "action": self.action,
             "volume": self.volume or None,
             "path": None if self.path is None else os.fsdecode(self.path),
             "new_path": None if self.new_path is None else os.fsdecode(self.new_path),
@@ -105,6 +123,7 @@ class Change:
             "gid": self.gid,
             "session": self.session or None,
             "client": self.client or None,
+            "machine": self.machine or None,
             "identity": self.identity or None,
             "error": _errno.errorcode.get(self.errno, str(self.errno)) if self.errno else None,
             "unchanged": self.unchanged,
@@ -117,7 +136,8 @@ class Changes:
     """An endless iterator over changes, and a context manager.
 
     `cursor` is after the last change returned, and advances with heartbeats. After a stream with `once` has ended,
-    `is_up_to_date` is false if it was read at a mirror that lags, or at a cluster that was replaced.
+    `is_up_to_date` is false if it was read at a mirror that lags, or at a cluster that was replaced. `is_missing`
+    is set if `former_files` were asked for, and nothing has the path now.
     """
 
     def __init__(
@@ -129,6 +149,10 @@ class Changes:
         after: str | None = None,
         done: bool = False,
         once: bool = False,
+        former_files: bool = False,
+        since_ns: int = 0,
+        until_ns: int = 0,
+        uid: int | None = None,
         patience_s: float = RETRY_TIMEOUT_S,
         before_retry: Callable[[], None] = lambda: None,
     ) -> None:
@@ -136,6 +160,8 @@ class Changes:
 
         With `done`, yield only changes that took effect. With `once`, stop after catching up. If no node responds for
         `patience_s` seconds, the iteration raises ClientError.
+
+        With `once`, `former_files` adds whatever had the path before. `since_ns`, `until_ns` and `uid` select changes.
         """
         if after is not None:
             try:
@@ -145,14 +171,23 @@ class Changes:
                 invalid = ClientError(str(error), exit_code=ExitCode.USAGE, errno=_errno.EINVAL)
                 raise WatchRefused(invalid, Refusal.BAD_CURSOR, {}) from None
         self._client = client
-        self._base_request: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
+        self._base_request: Final = changelog_pb2.WatchRequest(
+            volume=volume,
+            raw_path=path,
+            effective_only=done,
+            once=once,
+            former_files=former_files,
+            since_ns=since_ns,
+            until_ns=until_ns,
+            uid=uid,
+        )
         self._patience_s = patience_s
         self._before_retry = before_retry
         self._messages = self._receive()
         self._source = self._stream()
         self._has_started = False
         self.cursor = after
-        self.is_up_to_date = False
+        self.is_up_to_date = self.is_missing = False
 
     def start(self) -> str:
         """Connect now instead of at the first change, and return the cursor. It waits and fails as the iteration does."""
@@ -191,7 +226,7 @@ class Changes:
             for message in batch.changes:
                 self.cursor = message.cursor
                 yield Change.of(message)
-            self.cursor, self.is_up_to_date = batch.cursor, batch.up_to_date
+            self.cursor, self.is_up_to_date, self.is_missing = batch.cursor, batch.up_to_date, batch.is_missing
 
     def _receive(self) -> Generator[changelog_pb2.Changes]:
         """Yield the messages of one stream after another. The caller must update `cursor` after each."""
@@ -205,6 +240,7 @@ class Changes:
                     with ignoring(_errno.ENOENT, of=ClientError):  # Watch says what has become of the volume
                         self._client.sync_changelog(request.volume)
                 for batch in self._client.watch(request):
+                    require_selection(request, batch)
                     # A node that only accepts the stream must not keep the reader waiting forever.
                     if batch.changes or batch.up_to_date or batch.cursor != self.cursor:
                         failing_s.clear()
@@ -242,6 +278,21 @@ class Changes:
         request = changelog_pb2.WatchRequest(cursor=self.cursor or "", from_now=self.cursor is None)
         request.MergeFrom(self._base_request)
         return request
+
+
+def period_ns(since: str, until: str, now_ns: int) -> tuple[int, int]:
+    """Parse the beginning and the end of a period, as people write them. An empty one gives 0. Raises ClientError."""
+    refusal = partial(ClientError, exit_code=ExitCode.USAGE)
+    since_ns, until_ns = (parse_past_time(text, now_ns, refusal) if text else 0 for text in (since, until))
+    if until_ns and until_ns <= since_ns:
+        raise refusal(f"no time is from {since!r} on and before {until!r}; a date without a time means the day's beginning")
+    return since_ns, until_ns
+
+
+def require_selection(request: changelog_pb2.WatchRequest, message: changelog_pb2.Changes) -> None:
+    """Raise ClientError if the node has ignored which changes the request selects."""
+    if not message.selects and (request.since_ns or request.until_ns or request.HasField("uid") or request.words):
+        raise ClientError("this server runs KeelFS 0.5.0, which cannot search its changelog; upgrade it")
 
 
 def _is_connection_refused(error: ClientError) -> bool:

@@ -263,7 +263,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def RestoreSnapshot(self, request: admin_pb2.RestoreSnapshotRequest, call: Call) -> admin_pb2.RestoreSnapshotReply:
         self._leader_state()
         await self._directory_of(request.volume, request.path, call)
-        result_json = await snapshot_admin.restore(self._resources, request.volume, request.path, request.snapshot)
+        result_json = await snapshot_admin.restore(
+            self._resources, request.volume, request.path, request.snapshot, call.identity
+        )
         return admin_pb2.RestoreSnapshotReply(result_json=result_json.decode())
 
     async def _directory_of(self, volume: str, path: bytes, call: Call) -> tuple[Inode, GrantScope | None]:

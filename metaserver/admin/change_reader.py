@@ -11,14 +11,16 @@ from keelfs.core import machine
 from keelfs.core.cluster import history, mirror, positions
 from keelfs.core.cluster.history import Standing
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed, WatchedRemoved, is_undescribed
-from keelfs.metaserver.admin.watched import Watched
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, WatchedRemoved
+from keelfs.metaserver.admin.watched import MISSING, Watched
 from keelfs.metaserver.changelog import places
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
+from keelfs.metaserver.changelog.parts import Undescribed, is_undescribed
 from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.changelog.places import Cursors, Start
 from keelfs.metaserver.changelog.segments import Trimmed
+from keelfs.metaserver.changelog.selection import Selection
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protocol.cursors import CURSOR_KEY, EARLIER_MAX, NODES_KEY, Cursor, Refusal
@@ -36,16 +38,26 @@ class ChangeReader:
     """Reads the records after the index `after`. Call one of the `start` methods first. All methods may raise READ_ERRORS."""
 
     def __init__(
-        self, resources: ServerResources, log: Changelog, watched: Watched, *, effective_only: bool, entries_max: int
+        self,
+        resources: ServerResources,
+        log: Changelog,
+        watched: Watched,
+        selection: Selection,
+        *,
+        effective_only: bool,
+        entries_max: int,
     ) -> None:
         self._resources = resources
         self._txn = txn = resources.store
         self._log = log
         self._watched = watched
+        self._selection = selection
         self._moves = watched.move.moves
         self._cursors = Cursors(txn, watched.as_cursor())
         found = None if watched.is_in_trash else watched.found
-        change_filter = ChangeFilter(watched.volume, watched.below, effective_only, watched.scope, found)
+        change_filter = ChangeFilter(
+            watched.volume, watched.below, effective_only, watched.scope, found, watched.lineage, selection
+        )
         paths = PastPaths(txn, log.history, entries_max)
         self._describer = Describer(txn, log.history, paths, change_filter, self._cursors)
         self._start = Start()
@@ -62,8 +74,8 @@ class ChangeReader:
 
     async def start_window(self, after: int) -> None:
         """Start at an index of this site, to browse. What cannot be shown sets `has_gap`, and is no error."""
-        self.after, self._is_window = after, True
-        self.has_gap = after < await self._arrival() or self._lacks_paths()
+        self.after, self._is_window = max(after, await self._selection.start(self._log)), True
+        self.has_gap = self.after < await self._arrival() or self._lacks_paths()
 
     async def start_at(self, cursor: Cursor) -> None:
         """Start after a cursor. A mirror must have waited for the cursor's position. Raises AdminError too."""
@@ -71,6 +83,8 @@ class ChangeReader:
             raise await self._moved()
         if history.compare(self._txn, cursor.position) is not Standing.KNOWN:
             raise other_history(self._txn, cursor, self._cursors)
+        if cursor == Cursor() and (too_old := await self._selection.start(self._log)):
+            cursor = await places.cursor_at(self._log, too_old)
         start = await places.locate(self._log, cursor)
         # A cursor that knows of the move may be from a mirror, whose records begin earlier because each has several entries.
         if not cursor.volume and start.after < await self._arrival():
@@ -110,7 +124,15 @@ class ChangeReader:
             digest=cursor.encode(),
             now_ns=machine.last_time(self._txn),
             has_gap=self.has_gap,
+            selects=True,
+            is_missing=self._watched.directory == MISSING,
         )
+
+    async def find_former_files(self) -> AsyncIterator[None]:
+        """Do what must precede `read` for the history of a path, and yield now and then."""
+        if (lineage := self._watched.lineage) is not None:
+            async for _ in lineage.search(self._txn, self._log, self.after):
+                yield
 
     async def read(self, until: int) -> AsyncIterator[changelog_pb2.Changes]:
         """Yield the changes of the records up to the index `until`, and perhaps later ones. A message may have no changes."""

@@ -30,6 +30,7 @@ from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory, RecordBatch
 from keelfs.metaserver.changelog.places import Cursors, entries_of
 from keelfs.metaserver.changelog.segments import Trimmed
+from keelfs.metaserver.changelog.selection import Selection
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.owners import owner_of
@@ -208,7 +209,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             await self._await_position(cursor)
         try:
             target = watched.find(
-                self._txn, request.volume, requested_path(request), cursor or Cursor(), call.tenant, self._find
+                self._txn,
+                request.volume,
+                requested_path(request),
+                cursor or Cursor(),
+                call.tenant,
+                self._find,
+                former_files=request.former_files and request.once,
             )
         except AdminError as error:
             if error.reason == Refusal.REMOVED and not is_current:
@@ -217,7 +224,14 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         # A cursor can name a directory that is younger than its position. So a node that lags cannot tell that it was removed.
         if cursor is not None and not (is_current or request.once) and target.absence():
             raise self._behind("what the cursor watches")
-        reader = ChangeReader(self._resources, log, target, effective_only=request.effective_only, entries_max=call.entries_max)
+        reader = ChangeReader(
+            self._resources,
+            log,
+            target,
+            Selection.of(request),
+            effective_only=request.effective_only,
+            entries_max=call.entries_max,
+        )
         try:
             if cursor is None:
                 await reader.start_window(request.after)
@@ -268,12 +282,19 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         return AdminError(errno.EAGAIN, "behind", message, ((NODES_KEY, other_nodes(self._resources)),))
 
     async def _window(self, reader: ChangeReader, until: int) -> _Messages:
+        """Yield the changes up to an index. A long search for former files sends heartbeats, or the reader would leave."""
+        clock = self._resources.clock
+        sent_s = clock()
+        async for _ in reader.find_former_files():
+            if clock() > sent_s + QUIET_MAX_S:
+                yield reader.message()
+                sent_s = clock()
         async for message in reader.read(until):
             yield message
 
     async def _history(self, reader: ChangeReader, target: Watched, *, is_current: bool) -> _Messages:
         absence = target.absence() if is_current else ""
-        async for message in reader.read(self._log().last.index):
+        async for message in self._window(reader, self._log().last.index):
             yield message
         reader.require_unmoved()
         if absence:

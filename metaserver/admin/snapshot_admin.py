@@ -86,12 +86,12 @@ async def change(
     return pb.Response(snapshot=result.first)
 
 
-async def restore(resources: ServerResources, volume: str, path: bytes, name: bytes) -> bytes:
-    """Run `keelfs snapshot restore` as root with this node's credentials. Returns its JSON. Raises FsError."""
+async def restore(resources: ServerResources, volume: str, path: bytes, name: bytes, by: str) -> bytes:
+    """Run `keelfs snapshot restore` as root with this node's credentials, for `by`. Returns its JSON. Raises FsError."""
     if not name or b"\0" in name:
         raise FsError(errno.EINVAL, "name a snapshot")
     url = f"keel://{resources.clients()}/{volume}/{quote_from_bytes(path.strip(b'/'))}"
-    command = (*PYTHON, "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
+    command = (*PYTHON, "-m", "keelfs", "snapshot", "restore", "--json", f"--for={by}", "--", url, os.fsdecode(name))
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
         if await process.wait():  # waiting before reading cannot deadlock, because the output fits into the pipes
             raise FsError(errno.EIO, (await process.last_error_line()).removeprefix("keelfs: "))

@@ -6,6 +6,7 @@ reveals what exists outside (invariant A2).
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -38,6 +39,7 @@ class GrantScope:
     subtree: Subtree
     is_session: bool = False  # the call came through a session or with a token, perhaps for a plain user (see Tenant)
     named: bytes = b""
+    has_volume: bool = False  # the caller is, or is a user of, a mount whose grant is for the whole volume
 
     @property
     def limits_users(self) -> bool:
@@ -49,7 +51,7 @@ class GrantScope:
         if not self.grant.covers(self.volume, path):
             return False
         inode = reads.getattr(self.txn, self.subtree.top)
-        names, known_names = self._below(path), self._below(self.named)
+        names, known_names = self.names_below(path), self.names_below(self.named)
         for depth, name in enumerate(names, 1):
             if not self.subtree.permits(inode, EXEC if names[:depth] == known_names[:depth] else READ | EXEC):
                 return False
@@ -76,6 +78,20 @@ class GrantScope:
         """
         return not self.is_session and RemoteCaller(identity).name == self.grant.name
 
+    def knows_machine(self, identity: str) -> bool:
+        """Whether the caller may learn the host name of a mount with this identity. Tenants of directories are kept apart."""
+        return self.has_volume or RemoteCaller(identity).name == self.grant.name
+
+    def along_named(self) -> list[int]:
+        """Return the inodes along the path `named`, from the grant's directory on, as far as it exists for the caller."""
+        inodes: list[int] = [self.subtree.top]
+        with contextlib.suppress(FsError):
+            for name in self.names_below(self.named):
+                if self.subtree.hides(inode := reads.lookup(self.txn, inodes[-1], name)):
+                    break
+                inodes.append(inode.ino)
+        return inodes
+
     def shows(self, trail: Trail) -> bool:
         """Whether a path in the changelog was inside the grant at the time of the change."""
         if self.subtree.top not in trail.through:
@@ -99,7 +115,7 @@ class GrantScope:
                 raise reads.missing_path(names[:depth])
         return inode
 
-    def _below(self, path: bytes) -> list[bytes]:
+    def names_below(self, path: bytes) -> list[bytes]:
         return components(path)[len(components(self.grant.path)) :]
 
 
@@ -166,7 +182,7 @@ class Tenant:
     def scope_of(self, volume: str, path: bytes) -> GrantScope:
         """Return the scope that covers a path, which need not exist."""
         for scope in self._restricted_to("for this path", lambda grant: grant.covers(volume, path)).scopes(volume):
-            return replace(scope, named=path)
+            return replace(scope, named=path, has_volume=self.sees_owners or not scope.grant.path)
         raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
     def account(self, account: admin_pb2.QuotaAccount, path: bytes, *, changes: bool) -> int:

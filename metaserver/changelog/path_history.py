@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from keelfs.base.bounded import BoundedMap
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
+from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
@@ -37,7 +38,9 @@ _ACL_BYTES_PER_FACT: Final = 256
 _ENTRY_ACL_BYTES_MAX: Final = 16 << 20
 
 _MOVING_OPS: Final = types_that(Does.MOVE_DIRECTORY) | {ops.Run, ops.Sweep}
-_TRACKED_OPS: Final = _MOVING_OPS | types_that(Does.CHANGE_SESSIONS) | types_that(Does.REGRANT) | {ops.MirrorRecord}
+_TRACKED_OPS: Final = (
+    _MOVING_OPS | types_that(Does.CHANGE_SESSIONS) | types_that(Does.REGRANT) | {ops.MirrorRecord, ops.RaiseFormat}
+)
 
 
 class Moment(NamedTuple):
@@ -81,6 +84,7 @@ class PathHistory:
         self._permissions_order: deque[int] = deque()
         self._permissions_weight = 0
         self.forgotten_permissions = 0  # like `forgotten`
+        self.finalized = 0  # the index before which 0.5.0 may have changed permissions without a fact
 
     def begin(self, sessions: Iterable[SessionRecord]) -> None:
         """Load the sessions that are open in the state."""
@@ -132,6 +136,10 @@ class PathHistory:
         at = bisect_left(known, when, key=lambda former: former[0])
         return known[at][1] if at < len(known) else None
 
+    def former_names(self) -> list[tuple[int, list[FormerName]]]:
+        """Return each directory that has moved, with its former names, oldest first."""
+        return list(self._moves.items())
+
     def moved(self, directory: int) -> Moment:
         """The directory's last known move, or NEVER."""
         moves = self._moves.get(directory)
@@ -142,6 +150,8 @@ class PathHistory:
 
     def _learn(self, when: Moment, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
         match op:
+            case ops.RaiseFormat() if op.format >= formats.V0_6:
+                return [changelog_pb2.HistoryFact(index=when.entry, permissions_complete=True)]
             case ops.OpenSession():
                 # `first` is the number of the new session.
                 self._open[result.first] = SessionInfo(op.volume, op.client, op.identity)
@@ -184,6 +194,9 @@ class PathHistory:
         return []
 
     def _add(self, fact: changelog_pb2.HistoryFact) -> None:
+        if fact.permissions_complete:
+            self.finalized = self.finalized or fact.index
+            return
         if fact.session:
             self._closed.put(fact.session, SessionInfo(fact.volume_id, fact.client, fact.identity))
             return

@@ -24,9 +24,20 @@ def reader(place: Place) -> Check:
                 tree.apply(change)
             cursor = changes.cursor
 
+    def check_history(since: str, owner: int) -> None:
+        """The history of a removed file names the user of each change."""
+        with place.stage.cluster.admin() as client:
+            told = os.fsencode(f"{path}/told")
+            changes = Changes(client, volume=VOLUME, path=told, after=since, done=True, once=True, former_files=True)
+            made = [(change.op, change.uid) for change in changes if change.path == told]
+        assert made == [(op, owner) for op in ("create", "commit_slices", "unlink")]
+
     def check(place: Place) -> None:
         nonlocal cursor
-        (place.here / "told").touch()
+        with place.stage.cluster.admin() as client:
+            since = client.changelog_stat(VOLUME).cursor
+        (place.here / "told").write_bytes(b"news")
+        owner = (place.there / "told").stat().st_uid
         try:
             catch_up()
         except WatchRefused as refusal:
@@ -37,6 +48,7 @@ def reader(place: Place) -> Check:
             catch_up()
         tree.compare(place.there)
         (place.here / "told").unlink()
+        check_history(since, owner)
 
     catch_up()
     tree.forget()

@@ -41,28 +41,29 @@ class _RelayedSession:
         self._channel.close()
 
 
-async def attach(target: str, url: VolumeUrl, command: str) -> CommandSession:
+async def attach(target: str, url: VolumeUrl, command: str, by: str = "") -> CommandSession:
     """Open a session at `url`, which the caller must close. `target` is the path or URL that the user gave; it selects the
     mount or the credentials. Raises ClientError."""
     if (mount := mount_for(target, takes_token=True)) is not None:
         return _RelayedSession(MountChannel(mount, url.subdir))
-    return await attach_directly(target, url, command)
+    return await attach_directly(target, url, command, by)
 
 
-async def attach_directly(target: str, url: VolumeUrl, command: str) -> MetaClient:
-    """Like `attach`, but never through a mount."""
+async def attach_directly(target: str, url: VolumeUrl, command: str, by: str = "") -> MetaClient:
+    """Like `attach`, but never through a mount. The changelog shows the identity `by`, if any, in place of the machine."""
     from keelfs.client.session.meta_client import MetaClient  # slow to import
 
-    name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
+    machine = f"as {by}" if by else socket.gethostname()
+    name = f"{machine}: keelfs {command} (process {os.getpid()})"
     access = settings_for(target).access(url.addresses)
     return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))
 
 
-async def attach_nearest(target: str, url: VolumeUrl, command: str) -> tuple[CommandSession, bytes]:
+async def attach_nearest(target: str, url: VolumeUrl, command: str, by: str = "") -> tuple[CommandSession, bytes]:
     """Attach at the deepest directory of the URL that still exists. Returns its path too."""
     while True:
         try:
-            return await attach(target, url, command), url.subdir
+            return await attach(target, url, command, by), url.subdir
         except ClientError as error:
             if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
                 raise

@@ -32,8 +32,8 @@ def restore(
         str | None, typer.Option("--to", metavar="PATH|URL", help="Restore under this new name, and change nothing else.")
     ] = None,
     as_json: JsonOption = False,
-    # Set by the server when it restores on behalf of the dashboard.
-    as_root: Annotated[bool, typer.Option("--as-root", hidden=True)] = False,
+    # Set by the server when it restores as root, on behalf of this identity at the dashboard.
+    by: Annotated[str | None, typer.Option("--for", hidden=True)] = None,
 ) -> None:
     """Restore files or a whole directory from a snapshot, without copying data.
 
@@ -41,7 +41,7 @@ def restore(
     anything.
     """
     with translating_errors(target, f"restore the snapshot {name}"):
-        outcome = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
+        outcome = asyncio.run(_restore(target, name, files or [], to, own_cred() if by is None else pb.Cred(), by or ""))
     if as_json:
         emit_json(outcome._asdict())
     elif to is not None:
@@ -55,7 +55,7 @@ def restore(
         say(f"warning: {line}")
 
 
-async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:
+async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred, by: str) -> RestoredFiles:
     url, path = volume_path(target)
     to_url, to_path = volume_path(to or target)
     if not to_url.has_volume_of(url):
@@ -63,7 +63,7 @@ async def _restore(target: str, name: str, files: list[str], to: str | None, cre
     path, to_path = path.strip(b"/"), to_path.strip(b"/")
     # Attach no higher in the tree than necessary, because a grant may cover only a subdirectory.
     common = replace(url, subdir=os.path.commonpath([path, to_path]))
-    meta, top = await attach_nearest(target, common, "snapshot restore")
+    meta, top = await attach_nearest(target, common, "snapshot restore", by)
     try:
         destination = None if to is None else to_path[len(top) :]
         options = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], destination)

@@ -8,6 +8,7 @@ import json
 import os
 import queue
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
@@ -18,6 +19,7 @@ import typer
 from keelfs.base.console import emit_fields, emit_json, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
 from keelfs.base.wording import size_text, time_text
 from keelfs.cli.commands import junction
@@ -25,7 +27,7 @@ from keelfs.cli.commands.shared_options import AdminOption, CrossOption
 from keelfs.config.target import names_volume, server_admin_addresses
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
-from keelfs.rpc.changes import BEGINNING, Change, Changes, Refusal, WatchRefused, patiently, target_url
+from keelfs.rpc.changes import BEGINNING, Change, Changes, Refusal, WatchRefused, patiently, period_ns, target_url
 from keelfs.rpc.mount_client import MountCalls, calls_for
 
 _ATTACHED_MAX = 32  # each attached volume needs its own stream
@@ -33,40 +35,27 @@ _GAPS = {
     Refusal.TRIMMED: "the nodes that could be asked lack some of the changes",
     Refusal.MOVED: "it begins where the volume moved to its present Raft group",
 }
+#: The details that a person needs to understand a change. Names of snapshots and attributes are in `name`.
+_TOLD_DETAILS = ("name", "target", "hold", "rule", "policy")
 
 
 def format_change(change: Change) -> str:
-    """Format a change as a line of text. Names with control characters are escaped, to protect the terminal."""
-    parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], change.cursor, f"{change.op:<13}"]
-    parts.append(" -> ".join(_path_text(change.volume, path) for path in (change.path, change.new_path) if path is not None))
-    if change.path is None and change.ino:
-        parts.append(f"{change.volume}:inode {change.ino}")
-    elif change.path is None:
-        parts.append(change.volume)
-    parts.append(
-        " ".join(f"{key}={_detail(key, value)}" for key, value in change.details.items() if not _is_hidden_detail(key))
-    )
-    if change.uid is not None:
-        parts.append(f"by uid {change.uid}")
-    if change.identity:
-        parts.append(f"as {plain(change.identity)}")
-    if change.client:
-        parts.append(f"({plain(change.client)})")
+    """Format a change as a line for people. Names with control characters are escaped, to protect the terminal."""
+    user, machine = (plain(text) or "-" for text in change.who)
+    parts = [f"{time_text(change.time_ns)[:19]} UTC", f"{user:<8}", f"{machine:<8}", f"{plain(change.action):<10}"]
+    if change.path is None and change.new_path is None:
+        parts.append(f"{change.volume}:inode {change.ino}" if change.ino else change.volume)
+    else:
+        paths = [_path_text(change.volume, path) if path else "?" for path in (change.path, change.new_path)]
+        parts.append(" -> ".join(paths) if change.new_path or change.op == "rename" else paths[0])
+    parts += [f"{key}={plain(str(change.details[key]))}" for key in _TOLD_DETAILS if key in change.details]
+    if "later_path" in change.details:
+        parts.append(f"later at {plain(change.details['later_path'])}")
     if change.errno:
         parts.append(f"refused: {errno.errorcode.get(change.errno, change.errno)}")
     elif change.unchanged:
         parts.append("no change")
-    elif change.rescan:
-        parts.append("its contents are not listed")
-    return "  ".join(part for part in parts if part)
-
-
-def _is_hidden_detail(key: str) -> bool:
-    return key in {"umask", "settings_json"} or key.endswith("_ns")
-
-
-def _detail(key: str, value: object) -> str:
-    return f"{value & 0o7777:04o}" if key == "mode" and isinstance(value, int) else plain(str(value))
+    return "  ".join(part for part in parts if part).rstrip()
 
 
 def _path_text(volume: str, path: bytes) -> str:
@@ -115,12 +104,19 @@ def watch(
         str,
         typer.Argument(
             metavar="[PATH|URL|SERVER]",
-            help="A tree, as a path on a mount or keel://host[:port]/volume[/subdir]; or a server, for all volumes. "
+            help="A file or tree, as a path on a mount or keel://host[:port]/volume[/subdir]; or a server, for all volumes. "
             "Default: the configured server.",
         ),
     ] = "",
     after: Annotated[str, typer.Option(metavar="CURSOR", help="Start after this cursor, or with 0 at the beginning.")] = "",
-    history: Annotated[bool, typer.Option("--history", help="Show the recorded changes, oldest first, and exit.")] = False,
+    history: Annotated[
+        bool, typer.Option("--history", help="Show the recorded changes, also of the files that had the path before, and exit.")
+    ] = False,
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help="Like --history, from this time on: 2h, yesterday, or a date in UTC.")
+    ] = "",
+    until: Annotated[str, typer.Option(metavar="TIME", help="Like --history, up to this time.")] = "",
+    user: Annotated[str, typer.Option(metavar="NAME|UID", help="Show only the changes that this user has made.")] = "",
     everything: Annotated[
         bool, typer.Option("--all", help="Also show refused and ineffective operations, and internal ones.")
     ] = False,
@@ -130,8 +126,9 @@ def watch(
     as_json: Annotated[bool, typer.Option("--json", help="Write one JSON object per change.")] = False,
 ) -> None:
     """Show who changes which path, as it happens or from the changelog. Ctrl-C stops it."""
-    if only_range and (after or history or everything):
-        raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
+    history = history or bool(since or until)
+    if only_range and (after or history or everything or user):
+        raise ClientError("--range shows no changes; leave out the options that select them", exit_code=ExitCode.USAGE)
     if cross and (after or only_range or not names_volume(target)):
         message = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own cursors"
         raise ClientError(message, exit_code=ExitCode.USAGE)
@@ -139,18 +136,28 @@ def watch(
         with contextlib.closing(_client(target, admin_at)) as client:
             _show_range(client.changelog_stat(target_url(target).volume if names_volume(target) else ""), as_json)
         return
-    begin = after or (BEGINNING if history else None)
+    since_ns, until_ns = period_ns(since, until, time.time_ns())
+    select = partial(
+        Changes,
+        after=after or (BEGINNING if history else None),
+        done=not everything,
+        once=history,
+        former_files=history,
+        since_ns=since_ns,
+        until_ns=until_ns,
+        uid=USERS.number(user.strip()) if user else None,
+    )
     volume, path = "", b""
     if names_volume(target):
         url = target_url(target)
         volume, path = url.volume, url.subdir
     gaps: list[str] = []
     reader = _client(target, admin_at)
-    if isinstance(reader, MountCalls) and patiently(partial(reader.uid_in, volume)):
-        say("this leaves out changes in subdirectories that belong to other users")
+    if isinstance(reader, MountCalls) and os.path.isdir(target) and patiently(partial(reader.uid_in, volume)):
+        say("this leaves out changes in subdirectories that you may not list")
     if not volume and _has_groups(target, admin_at):
         say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
-    with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
+    with select(reader, volume=volume, path=path) as changes:
         attached = patiently(lambda: junction.below(reader, volume, path, cross=cross)) if volume else []
         junction.report_skipped("the watch", [] if cross else attached)
         if cross and not history and len(attached) > _ATTACHED_MAX:
@@ -158,7 +165,7 @@ def watch(
 
         def watch_tree(name: str, top: bytes, relative_path: str) -> Iterator[Change]:
             client = calls_for(os.path.join(target, relative_path) if isinstance(reader, MountCalls) else target, admin_at)
-            with Changes(client, volume=name, path=top, after=begin, done=not everything, once=history) as tree_changes:
+            with select(client, volume=name, path=top) as tree_changes:
                 yield from _recorded(tree_changes, name, gaps) if history else tree_changes
 
         # With `cross`, threads read the sources. They must not use `changes`, which could not be closed during their read.
@@ -167,8 +174,13 @@ def watch(
             if cross
             else [_recorded(changes, volume, gaps) if history else changes]
         )
+        is_empty = True
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else format_change(change), flush=not history)
+            is_empty = False
+    if is_empty and changes.is_missing and not after:
+        message = f"{plain(target)} does not exist, and no such change of it is recorded; check the path"
+        raise ClientError("; ".join([message, *gaps]), errno=errno.ENOENT)
     if gaps:
         raise ClientError("; ".join(dict.fromkeys(gaps)), exit_code=ExitCode.PARTIAL)
 

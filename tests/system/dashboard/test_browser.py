@@ -113,12 +113,11 @@ def test_sessions_can_be_sorted_searched_and_opened(admin):
 def test_the_changelog_can_be_searched_by_directory_and_text(admin):
     admin.open("/changelog")
     expect(admin.rows("Changes").filter(has_text=f"/{scenes.GROWING}/step-").first).to_be_visible()
-    admin.page.get_by_label("Below the directory").fill("/home")
-    admin.page.get_by_role("searchbox").fill("unlink draft")
+    admin.page.get_by_label("File or directory").fill("/home")
+    admin.page.get_by_label("From (UTC)").fill("yesterday")
+    admin.page.get_by_role("searchbox").fill("remove draft root")
     admin.press("Search")
-    while not admin.rows("Changes").count():
-        admin.follow("Older")
-    expect(admin.rows("Changes")).to_have_text([re.compile(r"/home/ada/draft\.txt\s*unlink.*admin", re.DOTALL)])
+    expect(admin.rows("Changes")).to_have_text([re.compile(r"/home/ada/draft\.txt\s*remove.*root.*admin", re.DOTALL)])
 
 
 def test_a_tree_is_restored_from_the_trash(admin, scene):

@@ -216,7 +216,7 @@ def test_dashboard_actions_need_allow_actions_an_admin_login_and_a_valid_form_ke
         in acting_admin.act(path, {"key": acting_admin.form_key(), "inodes": "1M"}).text
     )
     assert 'name="inodes" value="1000000"' in acting_admin.get(path).body
-    assert "as admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
+    assert "UTC  admin/dashboard" in cluster.keelfs("watch", "--history", cluster.address).stdout.splitlines()[-1]
 
 
 def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_port):
@@ -239,6 +239,7 @@ def test_snapshots_are_created_compared_restored_and_deleted(cluster, on_admin_p
     assert "<v1>" not in page.body
     links = {name: html.unescape(link) for link, name in re.findall(r'href="(/(\w+)-snapshot[^"]*)"', page.body)}
     assert "1 restored and 1 removed" in visitor.act(links["restore"], form).text
+    assert "as admin/dashboard" in cluster.keelfs("watch", "--history", f"{cluster.url}/a b/earlier").stdout.splitlines()[-1]
     assert "is deleted" in visitor.act(links["delete"], form).text
     text = visitor.get(f"/snapshots{query}").text
     assert ("<v1>" in text, "before-restore-" in text) == (False, True)
@@ -286,7 +287,7 @@ def all_pages(visitor, path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("path", "pattern"), [("/trash", r"/f(\d+) 20"), ("/changelog?search=UNLINK", r"/f(\d+) unlink")])
+@pytest.mark.parametrize(("path", "pattern"), [("/trash", r"/f(\d+) 20"), ("/changelog?search=UNLINK", r"/f(\d+) remove")])
 def test_pagination_lists_every_row_once_newest_first(admin, path, pattern):
     numbers = [int(number) for text in all_pages(admin, path) for number in re.findall(pattern, text)]
     assert numbers == list(range(FILES - 1, 0, -1))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -120,6 +121,11 @@ def test_no_key_acts_as_root_unless_it_says_so(gateway: Gateway, keys: Keys, fol
     keys.add("named", directory=f"team/{bucket}", bucket="mine", user="2000:3000")
     client_of(gateway, "named").put_object(Bucket="mine", Key="new", Body=b"data")
     assert ((folder / "new").stat().st_uid, (folder / "new").stat().st_gid) == (2000, 3000)
+    history = map(json.loads, keys.cluster.keelfs("watch", "--history", "--json", folder / "new").stdout.splitlines())
+    assert {(change["op"], change["uid"]) for change in history if change["op"] in ("link", "commit_slices")} == {
+        ("commit_slices", 2000),
+        ("link", 2000),
+    }
     assert [status(gateway, key, "/mine/private") for key in ("named", "silent", "squashed")] == [403] * 3
     assert (status(gateway, "silent"), status(gateway, "squashed")) == (403, 200)
     assert "names no user" in gateway.process.log.read_text()

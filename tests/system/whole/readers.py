@@ -78,6 +78,7 @@ class Reader:
         client.until, applied = until, []
         try:
             for change in itertools.islice(changes, limit):
+                assert change.uid is not None or change.op != "commit_slices", f"a write names no user: {change}"
                 self.tree.apply(change)
                 applied.append(change)
         finally:

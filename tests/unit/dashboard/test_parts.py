@@ -219,17 +219,19 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
     ]
 
     def watch(request):
-        yield changelog_pb2.Changes(index=request.after)
+        yield changelog_pb2.Changes(index=request.after, selects=True)
         for index in range(request.after + 1, request.until + 1):
             clock.now_s += 0.001 * len(log[index - 1])
-            yield changelog_pb2.Changes(changes=log[index - 1], index=index)
+            yield changelog_pb2.Changes(
+                changes=[c for c in log[index - 1] if all(w.text in c.op for w in request.words)], index=index
+            )
 
     client = SimpleNamespace(changelog_stat=lambda _: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
     results = [change_search.search(client, change_search.ChangeQuery("", b"", text, None), clock)]
     while results[-1].older is not None:
         began_s = clock.now_s
         results.append(change_search.search(client, change_search.ChangeQuery("", b"", text, results[-1].older), clock))
-        assert clock.now_s - began_s < 1.5
+        assert clock.now_s - began_s < (11 if text else 1.5)
     expected = [(change.index, change.item) for entry in log for change in entry if text in change.op]
     assert [(change.index, change.item) for page in results for change in page.changes] == expected[::-1]
 

@@ -221,7 +221,7 @@ def test_the_largest_legal_messages_pass_the_field_limit() -> None:
 UNCOUNTED = {
     # the node's own log and changelog, whose entries were checked before they got there
     "keelfs/protocol/wire.py": 1,
-    "metaserver/admin/change_descriptions.py": 2,
+    "metaserver/changelog/parts.py": 2,
     "metaserver/changelog/places.py": 1,
     "metaserver/changelog/log.py": 1,
     "metaserver/changelog/segments.py": 1,

@@ -99,7 +99,7 @@ async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
     assert b"sub" in names
     assert names.isdisjoint({b"closed", b"inner", b"hidden"})
     assert is_denied(await w.bob("Admin.Summary", volume="vol", path=b"own/closed"))
-    assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own"))
+    assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own/closed"))
 
 
 async def test_a_tenants_changelog_shows_no_outside_path_and_no_other_client(w):

@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.snapshots.catalog import Scope
-from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer, Undescribed
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
+from keelfs.metaserver.changelog.parts import Undescribed
 from keelfs.metaserver.changelog.path_history import Moment
 from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.replica.applier import Applier
