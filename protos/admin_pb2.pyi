@@ -57,6 +57,30 @@ QUOTA_KIND_GROUP: QuotaKind.ValueType  # 2
 """A group's files in the whole volume."""
 Global___QuotaKind: _TypeAlias = QuotaKind  # noqa: Y015
 
+class _TrashDepth:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TrashDepthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TrashDepth.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TRASH_DEPTH_TOPS: _TrashDepth.ValueType  # 0
+    """Only the directory."""
+    TRASH_DEPTH_ENTRIES: _TrashDepth.ValueType  # 1
+    """Also what was removed from it name by name."""
+    TRASH_DEPTH_CONTENTS: _TrashDepth.ValueType  # 2
+    """Also what it still contains, because it was removed in one step."""
+
+class TrashDepth(_TrashDepth, metaclass=_TrashDepthEnumTypeWrapper):
+    """How much of a removed directory is listed."""
+
+TRASH_DEPTH_TOPS: TrashDepth.ValueType  # 0
+"""Only the directory."""
+TRASH_DEPTH_ENTRIES: TrashDepth.ValueType  # 1
+"""Also what was removed from it name by name."""
+TRASH_DEPTH_CONTENTS: TrashDepth.ValueType  # 2
+"""Also what it still contains, because it was removed in one step."""
+Global___TrashDepth: _TypeAlias = TrashDepth  # noqa: Y015
+
 @_typing.final
 class Volume(_message.Message):
     """A volume with its settings and usage."""
@@ -1417,13 +1441,29 @@ class RecentTrashRequest(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    DEPTH_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume."""
     search: _builtins.bytes
-    """A part of a name or of a claim's name, ignoring ASCII case. If empty, only the roots of removed trees are listed."""
+    """A part of a former path or of a claim's name, in any letter case. Without it and `depth`, only the tops of removed trees
+    are listed.
+    """
+    path: _builtins.bytes
+    """Only what was at or below this path is listed."""
+    depth: Global___TrashDepth.ValueType
+    """What to list of removed directories."""
+    limit: _builtins.int
+    """The most entries of the page. If 0, as many as the dashboard shows."""
     @_builtins.property
     def start(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The `next` of the previous reply. If empty, start with the newest entries."""
+
+    @_builtins.property
+    def user(self) -> Global___TrashUser:
+        """The user for whom a session asks."""
 
     def __init__(
         self,
@@ -1431,14 +1471,50 @@ class RecentTrashRequest(_message.Message):
         volume: _builtins.str = ...,
         search: _builtins.bytes = ...,
         start: _abc.Iterable[_builtins.int] | None = ...,
+        path: _builtins.bytes = ...,
+        depth: Global___TrashDepth.ValueType = ...,
+        limit: _builtins.int = ...,
+        user: Global___TrashUser | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["search", b"search", "start", b"start", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["depth", b"depth", "limit", b"limit", "path", b"path", "search", b"search", "start", b"start", "user", b"user", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecentTrashRequest: _TypeAlias = RecentTrashRequest  # noqa: Y015
+
+@_typing.final
+class TrashUser(_message.Message):
+    """The user that a caller claims to be. A grant that lists users overrides it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UID_FIELD_NUMBER: _builtins.int
+    GID_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    uid: _builtins.int
+    """The user ID."""
+    gid: _builtins.int
+    """The primary group."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The other groups."""
+
+    def __init__(
+        self,
+        *,
+        uid: _builtins.int = ...,
+        gid: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "groups", b"groups", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrashUser: _TypeAlias = TrashUser  # noqa: Y015
 
 @_typing.final
 class RecentTrashReply(_message.Message):
@@ -1450,13 +1526,16 @@ class RecentTrashReply(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     INODES_FIELD_NUMBER: _builtins.int
+    IS_FILTERED_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
-    """The size of the whole trash."""
+    """The size of the whole trash. Only administrators get it."""
     inodes: _builtins.int
-    """The number of inodes in the whole trash."""
+    """The number of inodes in the whole trash. Only administrators get it."""
+    is_filtered: _builtins.bool
+    """Whether permissions may hide files from the caller."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentlyRemoved]:
-        """Sorted by hour (newest first), then by owner, then newest first."""
+        """The newest removal comes first."""
 
     @_builtins.property
     def next(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1469,10 +1548,11 @@ class RecentTrashReply(_message.Message):
         next: _abc.Iterable[_builtins.int] | None = ...,
         bytes: _builtins.int = ...,
         inodes: _builtins.int = ...,
+        is_filtered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "inodes", b"inodes", "next", b"next"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "inodes", b"inodes", "is_filtered", b"is_filtered", "next", b"next"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1480,7 +1560,7 @@ Global___RecentTrashReply: _TypeAlias = RecentTrashReply  # noqa: Y015
 
 @_typing.final
 class RecentlyRemoved(_message.Message):
-    """An entry of the trash, as the dashboard shows it."""
+    """A removed file or directory."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1492,12 +1572,17 @@ class RecentlyRemoved(_message.Message):
     IS_DIRECTORY_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
+    INO_FIELD_NUMBER: _builtins.int
+    REMOVED_NS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    ENTRY_UID_FIELD_NUMBER: _builtins.int
+    HAS_PLACE_FIELD_NUMBER: _builtins.int
     entry: _builtins.bytes
-    """Its name in the trash."""
+    """Its path below .trash/HOUR/UID."""
     name: _builtins.bytes
     """Its former name."""
     directory: _builtins.bytes
-    """The current path of its former directory. Empty if that was not found."""
+    """The path of its former directory, which is "/?" if that is gone for good or hidden from the caller."""
     hour: _builtins.str
     """The hour of its removal, as in TrashPage."""
     uid: _builtins.int
@@ -1506,6 +1591,16 @@ class RecentlyRemoved(_message.Message):
     """Whether it is a directory."""
     bytes: _builtins.int
     """Its size."""
+    ino: _builtins.int
+    """The inode number, which tells the versions of one path apart."""
+    removed_ns: _builtins.int
+    """When it was removed, in nanoseconds since 1970."""
+    size: _builtins.int
+    """Its size as stat(2) shows it. For a directory, `bytes` has that of the contents."""
+    entry_uid: _builtins.int
+    """The name of the directory UID in the hour. It differs from `uid` inside a tree that was removed in one step."""
+    has_place: _builtins.bool
+    """Whether `directory` is known."""
     @_builtins.property
     def claim(self) -> Global___RemovedClaim:
         """Set if it was the directory of a Kubernetes claim."""
@@ -1521,14 +1616,153 @@ class RecentlyRemoved(_message.Message):
         is_directory: _builtins.bool = ...,
         bytes: _builtins.int = ...,
         claim: Global___RemovedClaim | None = ...,
+        ino: _builtins.int = ...,
+        removed_ns: _builtins.int = ...,
+        size: _builtins.int = ...,
+        entry_uid: _builtins.int = ...,
+        has_place: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "claim", b"claim", "directory", b"directory", "entry", b"entry", "hour", b"hour", "is_directory", b"is_directory", "name", b"name", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "claim", b"claim", "directory", b"directory", "entry", b"entry", "entry_uid", b"entry_uid", "has_place", b"has_place", "hour", b"hour", "ino", b"ino", "is_directory", b"is_directory", "name", b"name", "removed_ns", b"removed_ns", "size", b"size", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecentlyRemoved: _TypeAlias = RecentlyRemoved  # noqa: Y015
+
+@_typing.final
+class RestoreRemovedRequest(_message.Message):
+    """The request of RestoreRemoved. Paths start at the volume's root."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    TO_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    """The name of the volume."""
+    version: _builtins.int
+    """If not 0, the inode number of the version to restore. It needs a single path."""
+    to: _builtins.bytes
+    """The directory to restore into, instead of the former one."""
+    name: _builtins.bytes
+    """A new name. It needs a single path."""
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The former paths. Of several versions, the newest is restored. A directory that exists gets back what was removed from it."""
+
+    @_builtins.property
+    def user(self) -> Global___TrashUser:
+        """The user for whom a session asks."""
+
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        paths: _abc.Iterable[_builtins.bytes] | None = ...,
+        version: _builtins.int = ...,
+        to: _builtins.bytes | None = ...,
+        name: _builtins.bytes = ...,
+        user: Global___TrashUser | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_to", b"_to", "to", b"to", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_to", b"_to", "name", b"name", "paths", b"paths", "to", b"to", "user", b"user", "version", b"version", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__to: _TypeAlias = _typing.Literal["to"]  # noqa: Y015
+    _WhichOneofArgType__to: _TypeAlias = _typing.Literal["_to", b"_to"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__to) -> _WhichOneofReturnType__to | None: ...
+
+Global___RestoreRemovedRequest: _TypeAlias = RestoreRemovedRequest  # noqa: Y015
+
+@_typing.final
+class RestoreRemovedReply(_message.Message):
+    """The reply of RestoreRemoved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESTORED_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    SKIPPED_PATHS_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    IS_FILTERED_FIELD_NUMBER: _builtins.int
+    restored: _builtins.int
+    """How many files and directories have left the trash. A tree that was removed in one step counts once."""
+    skipped: _builtins.int
+    """How many files of the requested directories stay in the trash, because their names are in use."""
+    is_incomplete: _builtins.bool
+    """Whether a restored directory may lack files that the user may not restore."""
+    losses: _builtins.str
+    """How restored files differ from the removed ones, as core/inode/protection.py encodes it."""
+    is_filtered: _builtins.bool
+    """Whether permissions may hide files from the caller."""
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The requested paths of which the trash has nothing. If there is one, nothing has changed."""
+
+    @_builtins.property
+    def failure(self) -> Global___RestoreFailure:
+        """Why the restore was refused, or where it stopped. Unless `restored` is set, nothing has changed."""
+
+    @_builtins.property
+    def skipped_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The first of their paths."""
+
+    def __init__(
+        self,
+        *,
+        restored: _builtins.int = ...,
+        missing: _abc.Iterable[_builtins.bytes] | None = ...,
+        failure: Global___RestoreFailure | None = ...,
+        skipped: _builtins.int = ...,
+        skipped_paths: _abc.Iterable[_builtins.bytes] | None = ...,
+        is_incomplete: _builtins.bool = ...,
+        losses: _builtins.str = ...,
+        is_filtered: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "is_filtered", b"is_filtered", "is_incomplete", b"is_incomplete", "losses", b"losses", "missing", b"missing", "restored", b"restored", "skipped", b"skipped", "skipped_paths", b"skipped_paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreRemovedReply: _TypeAlias = RestoreRemovedReply  # noqa: Y015
+
+@_typing.final
+class RestoreFailure(_message.Message):
+    """What a restore has failed on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    ERRNO_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    path: _builtins.bytes
+    """The former path of the file."""
+    errno: _builtins.int
+    """The Linux errno."""
+    detail: _builtins.str
+    """An explanation."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.bytes = ...,
+        errno: _builtins.int = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "errno", b"errno", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreFailure: _TypeAlias = RestoreFailure  # noqa: Y015
 
 @_typing.final
 class RestoreRequest(_message.Message):
@@ -1656,7 +1890,7 @@ class ReadSnapshotsRequest(_message.Message):
     path: _builtins.bytes
     """The path of the directory."""
     request: _builtins.bytes
-    """A serialized Request of meta.proto: list_snapshots, list_changed, getattr or readdir. It may be empty."""
+    """A serialized Request of meta.proto: list_snapshots, list_changed, compare_entries, getattr or readdir. It may be empty."""
     def __init__(
         self,
         *,

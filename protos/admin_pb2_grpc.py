@@ -118,6 +118,11 @@ class AdminStub(object):
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
                 _registered_method=True)
+        self.RestoreRemoved = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RestoreRemoved',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreRemovedRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreRemovedReply.FromString,
+                _registered_method=True)
         self.ReadSnapshots = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ReadSnapshots',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsRequest.SerializeToString,
@@ -507,21 +512,28 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListTrash(self, request, context):
-        """ListTrash lists a volume's whole trash, oldest hour first.
+        """ListTrash lists a volume's whole trash, oldest hour first. Commands since 0.6.0 use RecentTrash.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecentTrash(self, request, context):
-        """RecentTrash returns one page of the trash, at a bounded cost.
+        """RecentTrash lists or searches the trash, one page at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Restore moves entries out of the trash, without replacing anything.
+        """Restore moves entries out of the trash, without replacing anything. Commands since 0.6.0 use RestoreRemoved.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreRemoved(self, request, context):
+        """RestoreRemoved brings removed files and trees back. It replaces nothing, and a refusal changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1015,6 +1027,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreReply.SerializeToString,
+            ),
+            'RestoreRemoved': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreRemoved,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreRemovedRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreRemovedReply.SerializeToString,
             ),
             'ReadSnapshots': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadSnapshots,
@@ -1740,6 +1757,33 @@ class Admin(object):
             '/keelfs.admin.v1.Admin/Restore',
             keelfs_dot_protos_dot_admin__pb2.RestoreRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RestoreReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreRemoved(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RestoreRemoved',
+            keelfs_dot_protos_dot_admin__pb2.RestoreRemovedRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RestoreRemovedReply.FromString,
             options,
             channel_credentials,
             insecure,

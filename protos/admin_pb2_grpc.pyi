@@ -76,11 +76,13 @@ class AdminStub:
     RemoveTree: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveTreeRequest, _admin_pb2.RemoveTreeReply]
     """RemoveTree removes a file, or a directory with all its contents."""
     ListTrash: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListTrashRequest, _admin_pb2.TrashPage]
-    """ListTrash lists a volume's whole trash, oldest hour first."""
+    """ListTrash lists a volume's whole trash, oldest hour first. Commands since 0.6.0 use RecentTrash."""
     RecentTrash: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]
-    """RecentTrash returns one page of the trash, at a bounded cost."""
+    """RecentTrash lists or searches the trash, one page at a time."""
     Restore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]
-    """Restore moves entries out of the trash, without replacing anything."""
+    """Restore moves entries out of the trash, without replacing anything. Commands since 0.6.0 use RestoreRemoved."""
+    RestoreRemoved: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreRemovedRequest, _admin_pb2.RestoreRemovedReply]
+    """RestoreRemoved brings removed files and trees back. It replaces nothing, and a refusal changes nothing."""
     ReadSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadSnapshotsRequest, _admin_pb2.ReadSnapshotsReply]
     """ReadSnapshots lists or compares a directory's snapshots for the dashboard, which has no session."""
     ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeSnapshotsRequest, _admin_pb2.ChangeSnapshotsReply]
@@ -232,11 +234,13 @@ class AdminAsyncStub(AdminStub):
     RemoveTree: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveTreeRequest, _admin_pb2.RemoveTreeReply]  # type: ignore[assignment]
     """RemoveTree removes a file, or a directory with all its contents."""
     ListTrash: _aio.UnaryStreamMultiCallable[_admin_pb2.ListTrashRequest, _admin_pb2.TrashPage]  # type: ignore[assignment]
-    """ListTrash lists a volume's whole trash, oldest hour first."""
+    """ListTrash lists a volume's whole trash, oldest hour first. Commands since 0.6.0 use RecentTrash."""
     RecentTrash: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]  # type: ignore[assignment]
-    """RecentTrash returns one page of the trash, at a bounded cost."""
+    """RecentTrash lists or searches the trash, one page at a time."""
     Restore: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]  # type: ignore[assignment]
-    """Restore moves entries out of the trash, without replacing anything."""
+    """Restore moves entries out of the trash, without replacing anything. Commands since 0.6.0 use RestoreRemoved."""
+    RestoreRemoved: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreRemovedRequest, _admin_pb2.RestoreRemovedReply]  # type: ignore[assignment]
+    """RestoreRemoved brings removed files and trees back. It replaces nothing, and a refusal changes nothing."""
     ReadSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadSnapshotsRequest, _admin_pb2.ReadSnapshotsReply]  # type: ignore[assignment]
     """ReadSnapshots lists or compares a directory's snapshots for the dashboard, which has no session."""
     ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeSnapshotsRequest, _admin_pb2.ChangeSnapshotsReply]  # type: ignore[assignment]
@@ -469,7 +473,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListTrashRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.TrashPage], _abc.AsyncIterator[_admin_pb2.TrashPage]]:
-        """ListTrash lists a volume's whole trash, oldest hour first."""
+        """ListTrash lists a volume's whole trash, oldest hour first. Commands since 0.6.0 use RecentTrash."""
 
     @_abc_1.abstractmethod
     def RecentTrash(
@@ -477,7 +481,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RecentTrashRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RecentTrashReply, _abc.Awaitable[_admin_pb2.RecentTrashReply]]:
-        """RecentTrash returns one page of the trash, at a bounded cost."""
+        """RecentTrash lists or searches the trash, one page at a time."""
 
     @_abc_1.abstractmethod
     def Restore(
@@ -485,7 +489,15 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RestoreRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RestoreReply, _abc.Awaitable[_admin_pb2.RestoreReply]]:
-        """Restore moves entries out of the trash, without replacing anything."""
+        """Restore moves entries out of the trash, without replacing anything. Commands since 0.6.0 use RestoreRemoved."""
+
+    @_abc_1.abstractmethod
+    def RestoreRemoved(
+        self,
+        request: _admin_pb2.RestoreRemovedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RestoreRemovedReply, _abc.Awaitable[_admin_pb2.RestoreRemovedReply]]:
+        """RestoreRemoved brings removed files and trees back. It replaces nothing, and a refusal changes nothing."""
 
     @_abc_1.abstractmethod
     def ReadSnapshots(

@@ -33,6 +33,7 @@ from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.admin import summaries, trash_admin
 from keelfs.metaserver.lease import held_changes
+from keelfs.metaserver.serving import entry_comparison
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import load_certificates
@@ -408,6 +409,7 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     w.tenant.do("list_snapshots", ino=w.bottom)
     w.tenant.do("measure_snapshot", ino=w.bottom, number=responses[0].snapshot)
     w.tenant.do("get_schedule", ino=w.bottom)
+    w.tenant.do("compare_entries", parent=w.bottom, parent2=w.bottom, names=[b"."] * entry_comparison.NAMES_MAX)
     w.tenant.do("list_changed", ino=number_in(slot_of(responses[0].snapshot), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
     for release in (False, True):
@@ -434,6 +436,14 @@ def _restore(w: Inputs) -> Iterator[None]:
     ]
     yield
     w.admin.call("Admin.Restore", volume=VOLUME, moves=moves[: trash_admin.MOVES_MAX])
+
+
+def _restore_removed(w: Inputs) -> Iterator[None]:
+    names = [w.name() for _ in range(trash_admin.MOVES_MAX // 4)]
+    w.tenant.all(("mknod", {"parent": w.bottom, "name": name, "mode": 0o100644}) for name in names)
+    w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in names)
+    yield
+    w.admin.call("Admin.RestoreRemoved", volume=VOLUME, paths=[b""])
 
 
 def _evict(w: Inputs) -> Iterator[None]:
@@ -543,7 +553,7 @@ WORST: Final[dict[str, Row]] = {
     "list_removed": _once("list_removed"),
     "admin_call": _once("admin_call", lambda _: {"method": "Changelog.Stat"}),  # the other methods have their own rows
     **_rows("create_snapshot list_snapshots measure_snapshot get_schedule", _snapshots),
-    **_rows("list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
+    **_rows("list_changed compare_entries hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     **_rows("acquire_lease load_entries reserve_headroom rotate_lease SetClaims", _acquire_lease),
     "log_held": _log_held,
     "create_file": _create_file,
@@ -569,6 +579,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows("clone clone_progress GrowClone", _clone),
     **_rows("Admin.RemoveTree RemoveTree DropClone", _remove_tree),
     "Admin.Restore": _restore,
+    "Admin.RestoreRemoved": _restore_removed,
     **{name: _in_volume(name) for name in ("Admin.ListTrash", "Admin.Dump", "Activity.Overview", "Activity.Mounts")},
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
     "Admin.InodeInfo": _for_each_file("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),

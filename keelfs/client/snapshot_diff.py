@@ -1,6 +1,9 @@
 """Compares a snapshot with another snapshot, or with the live tree.
 
 It reads only the directories in or below which something has changed, and trees that were added or removed.
+
+A file is modified if it differs in its data or its attributes. Its inode number, ctime and link count do not matter, because a
+restore changes them. Nor does a directory's mtime, while it has the same names: a restore replaces a file by a rename.
 """
 
 from __future__ import annotations
@@ -8,11 +11,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Container
+from collections.abc import Container, Sequence
+from itertools import batched
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr, AttrFields
 from keelfs.core.inode.inode_flags import BARRED
 from keelfs.core.snapshots.numbering import is_live, split
@@ -22,9 +26,21 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.snapshots import Snapshots
 
-#: The attributes that reveal a change. Every change sets the ctime, whereas reads and compaction do not. Inode versions cannot
-#: be compared, because a leaseholder assigns its own version numbers.
-_compared: Final = attrgetter("ctime_s", "ctime_nsec", "mtime_s", "mtime_nsec", "size", "mode", "nlink", "uid", "gid", "rdev")
+_permissions: Final = attrgetter("mode", "uid", "gid")
+_contents: Final = attrgetter("mtime_s", "mtime_nsec", "size", "rdev")
+#: Every change of an inode sets its ctime, whereas reads and compaction do not. Inode versions cannot be compared, because a
+#: leaseholder assigns its own version numbers.
+_last_change: Final = attrgetter("ctime_s", "ctime_nsec")
+_COMPARED_MAX: Final = 128  # see CompareEntries
+
+
+class _Pair(NamedTuple):
+    """What a path is in the two trees. `is_equal` ignores a directory's entries."""
+
+    path: bytes
+    before: AttrFields | None
+    after: AttrFields | None
+    is_equal: bool
 
 
 class DiffEntry(NamedTuple):
@@ -44,25 +60,58 @@ async def diff(client: Snapshots, old: bytes, new: bytes | None) -> list[DiffEnt
     roots = snapshots[0].root, client.ino if new is None else snapshots[1].root
     changed = await _changed_directories(client, snapshots)
     differences = list[DiffEntry]()
-    stack = [(b".", await _stat(client, roots[0]), await _stat(client, roots[1]))]
+    tops = [{b".": attr} if (attr := await _stat(client, root)) else {} for root in roots]
+    stack = await _pairs(client, b".", roots, *tops)
     while stack:
-        path, before, after = stack.pop()
-        differences += _changes(os.fsdecode(path), before, after)
+        path, before, after, is_equal = stack.pop()
         if not _is_same_tree(before, after, changed):
             old_entries, new_entries = await _entries(client, path, before), await _entries(client, path, after)
-            prefix = b"" if path == b"." else path + b"/"
-            stack += [
-                (prefix + name, old_entries.get(name), new_entries.get(name))
-                for name in sorted(old_entries | new_entries, reverse=True)
-            ]
+            is_equal &= old_entries.keys() == new_entries.keys()
+            stack += await _pairs(
+                client, path, (before.ino if before else 0, after.ino if after else 0), old_entries, new_entries
+            )
+        differences += [] if is_equal else _changes(os.fsdecode(path), before, after)
     return differences
+
+
+async def _pairs(
+    client: Snapshots, path: bytes, directories: tuple[int, int], old: dict[bytes, AttrFields], new: dict[bytes, AttrFields]
+) -> list[_Pair]:
+    """Compare the entries of two directories, and return them in reverse order."""
+    alike = {name for name in old.keys() & new.keys() if _look_alike(old[name], new[name])}
+    equal = {name for name in alike if _is_unchanged(old[name], new[name])}
+    for names in batched(sorted(alike - equal), _COMPARED_MAX, strict=False):
+        equal |= await _equal_among(client, directories, names)
+    prefix = b"" if path == b"." else path + b"/"
+    return [_Pair(prefix + name, old.get(name), new.get(name), name in equal) for name in sorted(old | new, reverse=True)]
+
+
+def _look_alike(before: AttrFields, after: AttrFields) -> bool:
+    if _permissions(before) != _permissions(after) or (before.inode_flags ^ after.inode_flags) & ~BARRED:
+        return False
+    return stat.S_ISDIR(after.mode) or _contents(before) == _contents(after)
+
+
+def _is_unchanged(before: AttrFields, after: AttrFields) -> bool:
+    return split(before.ino)[1] == split(after.ino)[1] and _last_change(before) == _last_change(after)
+
+
+async def _equal_among(client: Snapshots, directories: tuple[int, int], names: Sequence[bytes]) -> set[bytes]:
+    """Ask the servers which of these entries have the same data and extended attributes."""
+    equal, page = set[bytes](), pb.Response()
+    # A live directory may just have been removed. A mount or a server of 0.5.0 refuses the request, and the files then count as
+    # modified, as they did in that release.
+    with ignoring(errno.ENOENT, errno.EPERM, errno.ENOSYS):
+        while not page.eof:
+            request = pb.CompareEntries(parent=directories[0], parent2=directories[1], names=names, after=page.next_position)
+            page = await client.meta.read(pb.Request(compare_entries=request))
+            equal.update(page.equal_names)
+    return equal
 
 
 def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> list[DiffEntry]:
     if before is not None and after is not None and stat.S_IFMT(before.mode) == stat.S_IFMT(after.mode):
-        is_same = split(before.ino)[1] == split(after.ino)[1] and _compared(before) == _compared(after)
-        is_same &= not (before.inode_flags ^ after.inode_flags) & ~BARRED
-        return [] if is_same else [DiffEntry(path, "modified", stat.S_ISDIR(after.mode))]
+        return [DiffEntry(path, "modified", stat.S_ISDIR(after.mode))]
     removed = [] if before is None else [DiffEntry(path, "removed", stat.S_ISDIR(before.mode))]
     return removed if after is None else [*removed, DiffEntry(path, "added", stat.S_ISDIR(after.mode))]
 

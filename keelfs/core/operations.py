@@ -51,6 +51,8 @@ READS: Final[Mapping[str, ReadFacts]] = {
         Depends.STATE, timed=True),
     "list_changed": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.READ), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE,
         timed=True),
+    "compare_entries": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("parent", May.READ), ByNumber("parent2", May.READ)),
+        Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
     "admin_call": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=False),
     "join_group": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
     "probe_store": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),

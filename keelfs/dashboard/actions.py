@@ -128,6 +128,7 @@ ACTIONS: Final = {
         trash.EFFECT,
         trash.restore,
         lambda query: url("/trash", volume=query.text("volume")),
+        inputs=trash.INPUTS,
     ),
     "create-snapshot": Action(
         "Create snapshot",

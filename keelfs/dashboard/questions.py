@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Final
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.all_groups import Gathered
 from keelfs.admin.node.group_activity import Leaders
+from keelfs.admin.volume import trash_view
 from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
 from keelfs.dashboard import change_search, snapshots, usage
@@ -108,6 +109,10 @@ def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryRe
     return client.summary(volume, path=path, ino=0, depth=1, entries=TILES_MAX)
 
 
+def _trash(client: AdminClient, volume: str, search: bytes, start: tuple[int, ...]) -> admin_pb2.RecentTrashReply:
+    return trash_view.page(client, admin_pb2.RecentTrashRequest(volume=volume, search=search, start=start))
+
+
 def _changes(client: AdminClient, query: change_search.ChangeQuery) -> change_search.FoundChanges:
     return change_search.search(client, query, time.monotonic, time.time_ns())
 
@@ -128,7 +133,7 @@ QUOTAS: Final = _of_cluster(_quotas, scans=True)
 QUOTA: Final = _of_cluster(_quota)
 SPACE: Final = _of_cluster(_space, scans=True)
 USAGE: Final = Question(usage.scan_usage, must_be_fresh=True, reads_tree=True)
-TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
+TRASH: Final = _of_cluster(_trash, scans=True)
 SNAPSHOTS: Final = _of_cluster(snapshots.list_snapshots, scans=True)
 DIFFERENCES: Final = _of_cluster(snapshots.diff_snapshots, scans=True)
 CHANGES: Final = _of_cluster(_changes, scans=True)

@@ -1,4 +1,4 @@
-"""The admin calls that query files without modifying them. Commands send these calls to the admin port or through a mount."""
+"""The admin calls about files that plain users need too. Commands send these calls to the admin port or through a mount."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ REPLIES: Final[dict[str, Any]] = {
     "RecallFiles": admin_pb2.RecallFilesReply,
     "InodeInfo": admin_pb2.InodeInfoReply,
     "ListJunctions": admin_pb2.JunctionPage,
+    "RecentTrash": admin_pb2.RecentTrashReply,
+    "RestoreRemoved": admin_pb2.RestoreRemovedReply,
     "Changelog.Stat": changelog_pb2.StatReply,
     "Changelog.Sync": changelog_pb2.SyncReply,
     "Changelog.Watch": changelog_pb2.Changes,

@@ -386,18 +386,11 @@ class AdminClient(FileCalls, AccessCalls, DumpCalls):
         )
         return self._call("RemoveTree", request, timeout_s=_TREE_TIMEOUT_S)  # type: ignore[no-any-return]
 
-    def trash(self, volume: str) -> Iterator[admin_pb2.TrashPage]:
-        """Stream the contents of the trash, page by page."""
-        return self._pieces("ListTrash", admin_pb2.ListTrashRequest(volume=volume))
+    def recent_trash(self, request: admin_pb2.RecentTrashRequest) -> admin_pb2.RecentTrashReply:
+        return self._call("RecentTrash", request, timeout_s=_LONG_TIMEOUT_S, reads=True)  # type: ignore[no-any-return]
 
-    def recent_trash(self, volume: str, search: bytes, start: Sequence[int]) -> admin_pb2.RecentTrashReply:
-        request = admin_pb2.RecentTrashRequest(volume=volume, search=search, start=start)
-        return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
-
-    def restore(self, volume: str, moves: Sequence[admin_pb2.RestoreMove]) -> list[admin_pb2.RestoreResult]:
-        return list(
-            self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_TIMEOUT_S).moved
-        )
+    def restore_removed(self, request: admin_pb2.RestoreRemovedRequest) -> admin_pb2.RestoreRemovedReply:
+        return self._call("RestoreRemoved", request, timeout_s=math.inf)  # type: ignore[no-any-return]
 
     def read_snapshots(self, volume: str, path: bytes, encoded: bytes = b"") -> admin_pb2.ReadSnapshotsReply:
         request = admin_pb2.ReadSnapshotsRequest(volume=volume, path=path, request=encoded)

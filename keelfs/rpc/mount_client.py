@@ -257,10 +257,7 @@ class MountCalls(FileCalls):
                     yield REPLIES[method].FromString(response.data)
                     response = channel.ask(pb.Request(admin_call=pb.AdminCall()))
             except FsError as error:
-                message = error.detail or os.strerror(error.errno)
-                raise ClientError(
-                    message, exit_code=_EXIT_CODES.get(error.errno, ExitCode.FAILURE), errno=error.errno
-                ) from error
+                raise call_error(error) from error
             unfinished.pop_all()
         self._release_channel(request.volume, channel)
 
@@ -274,6 +271,12 @@ class MountCalls(FileCalls):
             return MountChannel(mount, mount.top)
         channel, self._idle = self._idle[1], None
         return channel
+
+
+def call_error(error: FsError) -> ClientError:
+    """Convert the refusal of a session's admin call."""
+    exit_code = _EXIT_CODES.get(error.errno, ExitCode.FAILURE)
+    return ClientError(error.detail or os.strerror(error.errno), exit_code=exit_code, errno=error.errno)
 
 
 def _begin(channel: MountChannel, call: pb.AdminCall) -> pb.Response:

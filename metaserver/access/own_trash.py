@@ -53,7 +53,7 @@ class OwnTrash:
             return bool(inode.flags & TRASHED)
         if inode.volume != subtree.volume or not subtree.owns(inode):
             return False
-        if not self._was_inside(subtree, self._former_parent(inode)):
+        if not self.was_inside(self._former_parent(inode)):
             return False
         if inode.uid not in self._places:
             self._places[inode.uid] = subtree.old_places(inode.uid)
@@ -88,7 +88,10 @@ class OwnTrash:
             inode = parent
         return False
 
-    def _was_inside(self, subtree: Subtree, ino: int) -> bool:
+    def was_inside(self, ino: int) -> bool:
+        """Whether the grant's users could enter a directory, if it and its removed ancestors were back in their places."""
+        subtree = self._subtree
+        assert subtree is not None
         visited: list[int] = []
         while (inside := self._inside.get(ino)) is None:
             visited.append(ino)

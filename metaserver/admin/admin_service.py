@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -26,10 +27,10 @@ from keelfs.core.access.grant import Role
 from keelfs.core.cluster import catalog, formats, mirror, moves, succession
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
+from keelfs.core.tree import trash
 from keelfs.metaserver.admin import (
     inode_info,
     junction_admin,
-    recent_trash,
     snapshot_admin,
     status,
     summaries,
@@ -46,12 +47,16 @@ from keelfs.metaserver.admin.policy_admin import PolicyAdmin
 from keelfs.metaserver.admin.recall_admin import RecallAdmin
 from keelfs.metaserver.admin.scan_admin import ScanAdmin
 from keelfs.metaserver.admin.tenant import GrantScope
+from keelfs.metaserver.admin.trash import callers, former_paths
+from keelfs.metaserver.admin.trash.listing import Listing
+from keelfs.metaserver.admin.trash.restoring import Restore
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.background.trashed_trees import free_owners
 from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.replica import log_format, quota_accounts
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
@@ -73,6 +78,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership, local)
         self._dumps = Dumps(resources)
+        self._directory_names: former_paths.KnownNames = BoundedMap(former_paths.NAMES_MAX)
         self._repairs = BackgroundTasks(awaited=True)
         self._renewal = Alarm(self._renew_after_repairs)
 
@@ -209,7 +215,27 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def RecentTrash(self, request: admin_pb2.RecentTrashRequest, call: Call) -> admin_pb2.RecentTrashReply:
         await self._collect_journals(request.volume, call)
-        return await recent_trash.page(self._txn, self._find(request.volume), request)
+        rights = callers.rights_of(self._txn, self._find(request.volume), call, request.user, [request.path])
+        return await Listing(self._txn, rights, self._directory_names, request).page(is_admin=call.tenant is None)
+
+    @answering
+    async def RestoreRemoved(self, request: admin_pb2.RestoreRemovedRequest, call: Call) -> admin_pb2.RestoreRemovedReply:
+        leader_state, txn = self._owner_state(), self._txn
+        await self._collect_journals(request.volume, call)
+        volume = self._find(request.volume)
+        callers.restorer(txn, volume, call, request)  # authorize first, so that a refused call recalls no leases
+
+        async def restore(claims: Claims) -> admin_pb2.RestoreRemovedReply:
+            rights, to = callers.restorer(txn, volume, call, request), callers.destination(txn, volume, call, request)
+            restore = Restore(txn, leader_state.writes, rights, self._directory_names, call.identity)
+            return await restore.run(request, to, self._resources.time.steady_ns(), claims)
+
+        if (tops := call.tops(volume.name)) and (record := trash.of_volume(txn, volume.id)) is not None:
+            tops.append(record.ino)
+        reply = await leader_state.leasing.change_names(volume.id, call.require_grants, restore, tops)
+        if (downlinks := self._leadership.downlinks()) is not None:  # the gate would not wait for a session's call
+            await downlinks.wait_until_applied()
+        return reply
 
     @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:

@@ -132,6 +132,7 @@ RULES: Final[dict[str, CallRule]] = {
     **dict.fromkeys(META, CallRule(_MOUNT, public=True, at_leader=True)),
     **_rows("Admin", "DestroyVolume AddGrant RevokeGrant", CallRule(logged=True, awaits_proxies=True)),
     **_rows("Admin", "Restore RestoreSnapshot SetJunction", CallRule(logged=True, awaits_proxies=True, forwarded=True)),
+    "Admin.RestoreRemoved": CallRule(logged=True, forwarded=True),
     **_rows("Admin", "CreateVolume Repair Finalize KeepLeadership", CallRule(logged=True)),
     **_rows(
         "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
@@ -199,6 +200,7 @@ OF_OWNER: Final = frozenset(
     _rows(
         "Admin",
         "CreateVolume SetVolume DestroyVolume BeginLoad LoadNodes FinishLoad MoveVolume AbortMove MoveStep Repair Finalize "
+        "RestoreRemoved "
         "Restore RestoreSnapshot ChangeSnapshots RemoveTree SetJunction SetQuota SetPolicy RunPolicies RecallFiles "
         "SetBackups RunBackup FlushBackups DeleteBackup ReleaseDeletions NoteRehearsal SlicesInUse JudgeMarks ReleaseDump",
         CallRule(),
@@ -219,5 +221,5 @@ VISITS: Final = frozenset(
 )
 ACTIONS: Final = frozenset(
     {"Admin.RunBackup", "Admin.SetQuota", "Admin.TransferLeadership", "Admin.Restore", "Admin.ListTrash", "Admin.InodeInfo"}
-    | {"Admin.ChangeSnapshots", "Admin.RestoreSnapshot", "Admin.KeepLeadership"}
+    | {"Admin.ChangeSnapshots", "Admin.RestoreSnapshot", "Admin.KeepLeadership", "Admin.RestoreRemoved"}
 )

@@ -1,4 +1,4 @@
-"""The calls of the admin port that a session may make too (session/admin_calls.py). None of them changes a file.
+"""The calls of the admin port that a session may make too (session/admin_calls.py). Only RestoreRemoved changes files.
 
 They run in the same handlers as on the admin port. The caller is treated as a tenant that has only the session's grant.
 """
@@ -44,6 +44,8 @@ def methods(
         "RecallFiles": (admin.RecallFiles, admin_pb2.RecallFilesRequest),
         "InodeInfo": (admin.InodeInfo, admin_pb2.InodeInfoRequest),
         "ListJunctions": (admin.ListJunctions, admin_pb2.ListJunctionsRequest),
+        "RecentTrash": (admin.RecentTrash, admin_pb2.RecentTrashRequest),
+        "RestoreRemoved": (admin.RestoreRemoved, admin_pb2.RestoreRemovedRequest),
         "Changelog.Stat": (changelog.Stat, changelog_pb2.StatRequest),
         "Changelog.Sync": (changelog.Sync, changelog_pb2.SyncRequest),
         "Changelog.Watch": (changelog.Watch, changelog_pb2.WatchRequest),

@@ -28,12 +28,12 @@ from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving import snapshot_changes, snapshot_list
+from keelfs.metaserver.serving import entry_comparison, snapshot_changes, snapshot_list
 from keelfs.protocol import wire
 from keelfs.protos import decoding
 from keelfs.protos import meta_pb2 as pb
 
-_READS: Final = (*snapshot_list.ANSWERS, "list_changed", "getattr", "readdir")
+_READS: Final = (*snapshot_list.ANSWERS, "list_changed", "compare_entries", "getattr", "readdir")
 _ENTRIES_MAX: Final = 128
 
 
@@ -48,6 +48,8 @@ def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
         snapshot_list.ANSWERS[kind](view, guard, getattr(request, kind), response)
     elif kind == "list_changed":
         snapshot_changes.page(view, guard, request.list_changed, response)
+    elif kind == "compare_entries":
+        entry_comparison.page(view, guard, request.compare_entries, response)
     elif kind == "getattr":
         response.attr = wire.encode_attr(reads.getattr(view, request.getattr.ino))
     else:

@@ -1,7 +1,6 @@
-"""Administration of the trash and of whole trees: remove a tree, list removed files, restore them.
+"""Removes whole trees, and answers the calls with which the commands of 0.5.0 list the trash and restore (see trash/).
 
-The caller of RemoveTree names the user, so that `keelfs file remove` can do no more than
-that user may. Files are restored by plain renames; the caller decides which ones and in which order.
+The caller of RemoveTree names the user, so that `keelfs file remove` can do no more than that user may.
 """
 
 from __future__ import annotations
@@ -134,8 +133,13 @@ async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Re
         return ops.Result(error.errno, error.detail)
     if not source.flags & TRASH or {source.volume, target.volume} != {volume.id}:
         return ops.Result(errno.EINVAL, f"directory {move.directory} is not in the volume's trash")
-    result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, RENAME_RESTORE, ops.ROOT), by=by)
-    if not result.errno and len(move.entry) == NAME_MAX and result.inode is not None:
+    return await move_out(writes, ops.Rename(source.ino, move.entry, target.ino, move.name, RENAME_RESTORE, ops.ROOT), by)
+
+
+async def move_out(writes: Writes, rename: ops.Rename, by: str) -> ops.Result:
+    """Log a rename out of the trash."""
+    result = await writes.call(rename, by=by)
+    if not result.errno and len(rename.name) == NAME_MAX and result.inode is not None:
         # Remove the xattr that holds the full name of a truncated entry. ENODATA is ignored, because it means that the name fit
         # exactly.
         await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))

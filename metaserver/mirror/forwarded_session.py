@@ -47,7 +47,7 @@ from keelfs.raft.errors import ReplicationError
 #: while it is open.
 LOCAL_KINDS: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
 #: The admin calls of a session that the source answers. The admin port forwards them too (admin/call_rules.py).
-SOURCE_CALLS: Final = frozenset(("ListPolicies", "RecallFiles"))
+SOURCE_CALLS: Final = frozenset(("ListPolicies", "RecallFiles", "RestoreRemoved"))
 _OPENING: Final = requests_that(Does.OPEN)
 #: Notifications of the source that this node cannot generate itself.
 _FORWARDED_NOTIFICATIONS: Final = frozenset(

@@ -40,7 +40,7 @@ from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.serving import hidden_trash, read_only, snapshot_changes, snapshot_list
+from keelfs.metaserver.serving import entry_comparison, hidden_trash, read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.held_answers import MAY_WAIT, PendingChanges, hold_last_answer
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page, files_with_chunks, first_chunk
 from keelfs.metaserver.session.admin_calls import AdminCalls
@@ -461,6 +461,15 @@ def _list_changed(query: Queries, session: LiveSession, stream: Stream, request:
     _require_own(session, reads.getattr(query.txn, request.list_changed.ino))
     response = meta_pb2.Response(id=request.id)
     snapshot_changes.page(query.txn, stream.guard, request.list_changed, response)
+    stream.frame.responses.append(response)
+    return response.ByteSize()
+
+
+def _compare_entries(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    for ino in (request.compare_entries.parent, request.compare_entries.parent2):
+        _require_own(session, reads.getattr(query.txn, ino))
+    response = meta_pb2.Response(id=request.id)
+    entry_comparison.page(query.txn, stream.guard, request.compare_entries, response)
     stream.frame.responses.append(response)
     return response.ByteSize()
 

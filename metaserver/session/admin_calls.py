@@ -1,4 +1,4 @@
-"""Answers AdminCall: a session makes one of the admin port's read-only calls about files, under its own grant.
+"""Answers AdminCall: a session makes one of the admin port's calls about files, under its own grant.
 
 A stream has one call at a time. Each request gets one of the call's replies, so a slow reader costs no memory.
 """
@@ -23,7 +23,7 @@ from keelfs.protos import meta_pb2 as pb
 #: they are counted separately.
 NAME_CALLS_MAX: Final = 64
 USER_CALLS_MAX: Final = 8
-REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
+REQUEST_BYTES_MAX: Final = 16 * wire.PATH_BYTES_MAX  # a restore may name many files
 
 #: A call's encoded replies. Raises FsError.
 EncodedReplies = AsyncGenerator[bytes]

@@ -311,6 +311,16 @@ def user_commands(place: Place) -> Check:
         os.chown(path, user.uid, user.gid)
     keelfs_as(user, "file", "remove", home / "mine")
     keelfs_as(user, "trash", "restore", home, "mine")
+    # Root's file returns into a directory that was made again.
+    (tree := home / "tree").mkdir()
+    os.chown(tree, user.uid, user.gid)
+    (tree / "roots").write_text("x")
+    keelfs_as(user, "file", "remove", tree)
+    tree.mkdir()
+    os.chown(tree, user.uid, user.gid)
+    keelfs_as(user, "trash", "restore", home, "tree")
+    assert ((tree / "roots").read_text(), (tree / "roots").stat().st_uid) == ("x", 0)
+    shutil.rmtree(tree)
     keelfs_as(user, "file", "clone", home / "mine", home / "copy")
 
     def check(place: Place) -> None:

@@ -7,31 +7,34 @@ import errno
 import json
 import os
 import time
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 import typer
 
 from keelfs.admin.mounting.tree_removal import remove_tree
-from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
+from keelfs.admin.volume import trash_view
 from keelfs.base import pods
-from keelfs.base.console import emit_json, emit_table, say
+from keelfs.base.console import command, emit_json, emit_table, say
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import USERS
-from keelfs.base.wording import counted, size_text
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import cross_junctions, link_advice, located, located_name, require_mount, settings_for, volume_path
-from keelfs.core.inode.protection import Losses
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
 from keelfs.rpc.mount_client import mount_for
 
 EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
-_FAILURES_SHOWN = 20
-_ONLY_OWN = "you see only files that you own, whoever removed them; for others, ask their owner or an administrator"
+_ONLY_OWN = (
+    "you see only files that you own, have removed, or could have removed; for others, ask their owner or an administrator"
+)
+_CHOICES = trash_view.Choices("--to", "--as")
+_VERSION_MAX = 2**64 - 1
 
 _TrashArgument = Annotated[
     str,
@@ -114,18 +117,28 @@ def _wait_until_gone(client: FileCalls, volume: str, ino: int) -> None:
 
 def list_removed(
     target: _TrashArgument = ".",
+    search: Annotated[
+        str, typer.Option("--search", metavar="TEXT", help="List everything whose path contains this, in any letter case.")
+    ] = "",
     everything: Annotated[bool, typer.Option("--all", help="Also list the contents of removed directories.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List removed files."""
+    """List removed files, with the time and the version of each."""
     url, base = volume_path(target)
-    with contextlib.ExitStack() as stack:
-        view = _view(stack, url, target, admin_at)
-        removed = view.below(base)
-        _list(view, removed, everything, as_json)
-    if not removed and (hint := _why_missing(view, target)):
-        say(hint)
+    request = admin_pb2.RecentTrashRequest(volume=url.volume, path=base, search=os.fsencode(search))
+    if everything or as_json:
+        request.depth = admin_pb2.TRASH_DEPTH_CONTENTS if everything else admin_pb2.TRASH_DEPTH_ENTRIES
+    with _calls(url, target, admin_at) as calls:
+        pages = list(trash_view.pages(calls, request))
+    facts = [_describe(entry) for page in pages for entry in page.entries][::-1]
+    if as_json:
+        emit_json(facts)
+    else:
+        columns = ("removed (UTC)", "owner", "version", "size", "path", *["claim"] * any(record["claim"] for record in facts))
+        emit_table("", columns, (_row(record)[: len(columns)] for record in facts))
+    if not facts:
+        _explain_missing(target, is_filtered=pages[-1].is_filtered)
 
 
 def restore(
@@ -133,76 +146,92 @@ def restore(
     what: Annotated[
         list[str], typer.Argument(help="Paths to restore: relative to PATH or URL, absolute, or as listed; . = everything.")
     ],
+    version: Annotated[
+        int | None,
+        typer.Option(
+            "--version", metavar="N", min=1, max=_VERSION_MAX, help="Restore this version from `trash list`, not the newest."
+        ),
+    ] = None,
     to: Annotated[
         str, typer.Option("--to", metavar="DIR", help="Restore into this directory instead of the original one.")
+    ] = "",
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", help="Restore under this name instead of the original one.")
     ] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Restore removed files."""
+    """Restore removed files. Directories are merged with existing ones, and nothing is replaced."""
+    if len(what) > 1 and (version or name):
+        raise ClientError("--version and --as are for one path; restore the paths one by one", exit_code=ExitCode.USAGE)
+    if "/" in name:
+        raise ClientError("--as takes a name without a slash; give the directory with --to", exit_code=ExitCode.USAGE)
     url, base = volume_path(target)
-    with contextlib.ExitStack() as stack:
-        view = _view(stack, url, target, admin_at)
-        destination_ino = view.source.directory(_path_in_volume(url, to)) if to else 0
-        selected: dict[int, Removed] = {}
-        has_tree = False
-        for argument in what:
-            path = _removed_path(view, url, base, argument)
-            matches = view.newest(view.below(path))
-            if not matches:
-                if hint := _why_missing(view, target):
-                    say(hint)
-                advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
-                raise ClientError(f"the trash has no {os.fsdecode(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
-            has_tree |= any(item.is_dir or view.path(item) != path for item in matches)
-            selected |= {item.ino: item for item in matches}
-        outcomes = view.restore(list(selected.values()), destination_ino)
-    if view.source.uid and has_tree:
-        say("this leaves out any files of other users, and those of directories that you cannot list; root can restore them")
-    _report_restored(outcomes, as_json)
+    arguments = {b"/".join(_names(base) + _names(os.fsencode(argument))): argument for argument in what}
+    request = admin_pb2.RestoreRemovedRequest(
+        volume=url.volume,
+        paths=arguments,
+        version=version or 0,
+        to=_path_in_volume(url, to) if to else None,
+        name=os.fsencode(name),
+    )
+    with _calls(url, target, admin_at) as calls:
+        reply = calls.restore_removed(request)
+        if others := {path: full for path in reply.missing if (full := _full_path(url, base, arguments[path])) is not None}:
+            request.paths[:] = [others.get(path, path) for path in arguments]
+            reply = calls.restore_removed(request) if [*arguments] != request.paths else reply
+    if reply.missing:
+        _explain_missing(target, is_filtered=reply.is_filtered)
+        what_is_missing = f"{f'version {version} of ' if version else ''}{os.fsdecode(reply.missing[0])!r}"
+        advice = f"give a path relative to {target}, or list the files with: {command('trash', 'list', target, '--all')}"
+        raise ClientError(f"the trash has no {what_is_missing}; {advice}", exit_code=ExitCode.FAILURE)
+    _report_restored(reply, as_json)
 
 
-def _removed_path(view: TrashView, url: VolumeUrl, base: bytes, argument: str) -> bytes:
-    """Resolve an argument of `trash restore` to a path from the volume's root.
-
-    The argument is first tried relative to `base`. If the trash has nothing there, it is taken as an absolute path, or as a
-    path that `trash list` has printed, provided that the result is below `base`.
-    """
+def _full_path(url: VolumeUrl, base: bytes, argument: str) -> bytes | None:
+    """Read an argument as an absolute path, or as one that `trash list` has printed. None unless that is below `base`."""
     top = _names(base)
-    relative = b"/".join(top + _names(os.fsencode(argument)))
-    if view.below(relative):
-        return relative
     full_path = _names(_path_in_volume(url, argument) if os.path.isabs(argument) else os.fsencode(argument))
-    return b"/".join(full_path) if full_path[: len(top)] == top else relative
+    return b"/".join(full_path) if full_path and full_path[: len(top)] == top else None
 
 
 def _names(path: bytes) -> list[bytes]:
     return [name for name in path.split(b"/") if name not in (b"", b".")]
 
 
-def _why_missing(view: TrashView, target: str) -> str:
-    """Return the reason why some files in the trash may be hidden from this command, or an empty string."""
-    return link_advice(target) or (_ONLY_OWN if view.source.uid else "")
+def _explain_missing(target: str, *, is_filtered: bool) -> None:
+    """Say why some files in the trash may be hidden from this command."""
+    if hint := link_advice(target) or (_ONLY_OWN if is_filtered else ""):
+        say(hint)
 
 
-def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
-    """Open the whole trash for an administrator, or only the caller's own files for other users."""
-    if mount_for(target, admin_at, takes_token=True) is None and settings_for(target).token() is None:
-        from keelfs.rpc.admin_client import cluster_client  # slow to import
+@contextlib.contextmanager
+def _calls(url: VolumeUrl, target: str, admin_at: str) -> Iterator[trash_view.TrashCalls]:
+    """Connect to the admin port for an administrator, and open a session for other users."""
+    with contextlib.ExitStack() as stack:
+        if (calls := _administrator(stack, url, target, admin_at)) is None:
+            from keelfs.admin.volume import own_trash  # slow to import
 
-        try:
-            client = stack.enter_context(cluster_client(str(url), admin_at, target))
-            roles = {json.loads(grant_json)["role"] for grant_json in client.own_grants()}
-        except ClientError as error:
-            if error.exit_code != ExitCode.UNAVAILABLE or admin_at:
-                raise
-        else:
-            if "admin" in roles or "mount" not in roles:
-                junction.require_no_junction(client, url.volume, url.subdir)
-                return TrashView(WholeTrash(client, url.volume))
-    from keelfs.admin.volume import own_trash  # slow to import
+            calls = stack.enter_context(own_trash.open_trash(target))
+        yield calls
 
-    return TrashView(stack.enter_context(own_trash.open_trash(target)))
+
+def _administrator(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> trash_view.TrashCalls | None:
+    if mount_for(target, admin_at, takes_token=True) is not None or settings_for(target).token() is not None:
+        return None
+    from keelfs.rpc.admin_client import cluster_client  # slow to import
+
+    try:
+        client = stack.enter_context(cluster_client(str(url), admin_at, target))
+        roles = {json.loads(grant_json)["role"] for grant_json in client.own_grants()}
+    except ClientError as error:
+        if error.exit_code != ExitCode.UNAVAILABLE or admin_at:
+            raise
+        return None
+    if "mount" in roles and "admin" not in roles:
+        return None
+    junction.require_no_junction(client, url.volume, url.subdir)
+    return client
 
 
 def _path_in_volume(url: VolumeUrl, to: str) -> bytes:
@@ -213,22 +242,13 @@ def _path_in_volume(url: VolumeUrl, to: str) -> bytes:
     return path
 
 
-def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool) -> None:
-    visible = [item for item in items if everything or as_json or view.is_top(item)]
-    facts = [_describe(view, item) for item in visible]
-    if as_json:
-        emit_json(facts)
-        return
-    columns = ("removed (UTC)", "owner", "size", "path", *["claim"] * any(record["claim"] for record in facts))
-    emit_table("", columns, (_row(record)[: len(columns)] for record in facts))
-
-
 def _row(record: dict[str, Any]) -> tuple[str, ...]:
     size, name = "directory" if record["directory"] else size_text(record["size"]), ""
     if claim := record["claim"]:
         size = size_text(claim["used"]) + (f" of {size_text(claim['capacity'])}" if claim["capacity"] else "")
         name = f"{claim['namespace']}/{claim['name']}" if claim["name"] else claim["persistent_volume"]
-    return record["hour"], USERS.name(record["uid"]), size, record["path"], name
+    removed = time_text(record["removed_ns"]).partition(".")[0]
+    return removed, USERS.name(record["uid"]), str(record["ino"]), size, record["path"], name
 
 
 def _describe_claim(claim: admin_pb2.RemovedClaim) -> dict[str, Any]:
@@ -237,51 +257,34 @@ def _describe_claim(claim: admin_pb2.RemovedClaim) -> dict[str, Any]:
     return {"namespace": namespace, "name": name, "persistent_volume": claim.persistent_volume, **sizes}
 
 
-def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
+def _describe(entry: admin_pb2.RecentlyRemoved) -> dict[str, Any]:
     """Return a removed file or directory as JSON (schema in docs/reference/trash.md)."""
-    path = view.path(item)
     return {
-        "path": os.fsdecode(path if path is not None else b"?/" + item.name),
-        "hour": item.hour,
-        "uid": item.uid,
-        "ino": item.ino,
-        "size": item.size,
-        "directory": item.is_dir,
-        "place": path is not None,
-        "entry": f".trash/{item.hour}/{item.uid}/{os.fsdecode(item.entry)}",
-        "claim": None if item.claim is None else _describe_claim(item.claim),
+        "path": os.fsdecode(trash_view.former_path(entry)),
+        "removed_ns": entry.removed_ns,
+        "hour": entry.hour,
+        "uid": entry.uid,
+        "ino": entry.ino,
+        "size": entry.size,
+        "directory": entry.is_directory,
+        "place": entry.has_place,
+        "entry": f".trash/{entry.hour}/{entry.entry_uid}/{os.fsdecode(entry.entry)}",
+        "claim": _describe_claim(entry.claim) if entry.HasField("claim") else None,
     }
 
 
-def _report_restored(outcomes: list[MoveOutcome], as_json: bool) -> None:
-    failed = [outcome for outcome in outcomes if outcome.errno]
+def _report_restored(reply: admin_pb2.RestoreRemovedReply, as_json: bool) -> None:
+    code = reply.failure.errno
     if as_json:
-        failures = [
-            {"path": os.fsdecode(failure.path), "error": errno.errorcode.get(failure.errno, str(failure.errno))}
-            for failure in failed
-        ]
-        emit_json({"restored": len(outcomes) - len(failed), "failed": failures})
-    else:
-        say(f"{counted(len(outcomes) - len(failed), 'file or directory is', 'files and directories are')} restored")
-        for failure in failed[:_FAILURES_SHOWN]:
-            reason = _FAILURE_ADVICE.get(failure.errno, failure.detail or os.strerror(failure.errno))
-            say(f"{os.fsdecode(failure.path)}: {reason}")
-        if len(failed) > _FAILURES_SHOWN:
-            say(f"... and {len(failed) - _FAILURES_SHOWN} more")
-        if any(failure.errno == errno.EDQUOT for failure in failed):
-            say(pods.with_expansion("what was not restored is still in the trash"))
-    losses = Losses()
-    for outcome in outcomes:
-        if not outcome.errno:
-            losses.add_encoded(outcome.detail, outcome.path)
-    for line in losses.lines():
+        failed = [{"path": os.fsdecode(reply.failure.path), "error": errno.errorcode.get(code, str(code))}] if code else []
+        emit_json({"restored": reply.restored, "skipped": reply.skipped, "failed": failed})
+    elif not code:
+        say(trash_view.summary(reply))
+    for line in trash_view.warnings(reply):
         say(f"warning: {line}")
-    if failed:
-        raise typer.Exit(ExitCode.PARTIAL if len(failed) < len(outcomes) else ExitCode.FAILURE)
-
-
-_FAILURE_ADVICE = {
-    errno.EEXIST: "the name is in use; restore to another directory with --to",
-    errno.ENOENT: "its directory no longer exists; restore to another directory with --to",
-    errno.EDQUOT: "it would exceed a quota; free some space, or restore to another directory with --to",
-}
+    if code:
+        text = trash_view.failure_text(reply, _CHOICES)
+        exit_code = ExitCode.PARTIAL if reply.restored else ExitCode.FAILURE
+        if as_json:
+            raise typer.Exit(exit_code)
+        raise ClientError(pods.with_expansion(text) if code == errno.EDQUOT else text, exit_code=exit_code)

@@ -45,6 +45,7 @@ _FIELDS: Final = {
     "measure_snapshot": "ino number displaced recursive after",
     "get_schedule": "ino",
     "list_changed": "ino after until",
+    "compare_entries": "parent parent2 names after",
     "clone_progress": "",
     "clone": "ino parent name",
     "mkdir": "parent name mode",

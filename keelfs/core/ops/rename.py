@@ -18,6 +18,7 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
+from keelfs.core.cluster import formats
 from keelfs.core.context import Context
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
 from keelfs.core.errors import FsError
@@ -78,12 +79,19 @@ def apply(run: OpenRun, op: Rename) -> Result:
     if inode.flags & TRASHED:
         inode = trash.without_gates(txn, ctx, inode)
         move = move._replace(inode=inode)
-    if op.flags == RENAME_RESTORE and inode.flags & TRASHED:
-        confined = barriers.confine_restored(txn, ctx, inode, op.parent2, op.cred.uid)
+    if op.flags == RENAME_RESTORE and (old_place := _old_place(run, move)):
+        confined = barriers.confine_restored(txn, ctx, inode, old_place, op.parent2, op.cred.uid)
         is_lost = {Loss.OWNER: confined.uid != inode.uid, Loss.NARROWED: confined._replace(uid=inode.uid) != inode}
         losses = Losses().add([loss for loss in is_lost if is_lost[loss]])
         return _replace(run, op, move._replace(inode=confined), None)._replace(detail=losses.encode())
     return _exchange(run, op, move) if exchange else _replace(run, op, move, whiteout)
+
+
+def _old_place(run: OpenRun, move: _Move) -> int:
+    """Return the directory that an entry of the trash was removed from, or that holds a part of a removed tree; otherwise 0."""
+    if move.inode.flags & TRASHED:
+        return trash.former_parent(run.txn, move.inode)
+    return move.source.inode.ino if not run.ctx.session and formats.has_0_6(run.txn) and run.is_removed(move.source) else 0
 
 
 def _whiteout(run: OpenRun, source: OpenDirectory) -> Template:

@@ -41,6 +41,10 @@ DIRECTORIES_MAX: Final = 8
 NOTHING: Final = Usage(0, 0)
 
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
+#: A removal with an origin has this version number, and the origin before its accounts.
+_WITH_ORIGIN: Final = 2
+WAY_BYTES: Final = 12
+_ORIGIN: Final = struct.Struct(f">qI{WAY_BYTES}s")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
 #: Appended to an encoded budget only if its `saved` is not zero.
 _SAVED: Final = struct.Struct(">QQ")
@@ -56,12 +60,20 @@ class Stage(IntEnum):
 _STAGES: Final = tuple(Stage)
 
 
+class Origin(NamedTuple):
+    """When an entry came into the trash, the uid that removed it, and the digest of the way to its old place (trash.way_to)."""
+
+    wall_ns: int
+    remover: int
+    way: bytes
+
+
 class Removal(NamedTuple):
     """The record of a removed inode that still takes space.
 
     `weight` is the inode's usage, including everything below a directory. `accounts` has the keys of the accounts that pay for
     it. In the stage KEPT, `turn` is the inode's position in the eviction queues, and `cookie` is the cookie of its entry in the
-    trash.
+    trash. An entry from before format 11 or from a dump has no `origin`.
     """
 
     stage: Stage
@@ -70,6 +82,7 @@ class Removal(NamedTuple):
     cookie: int
     weight: Usage
     accounts: tuple[bytes, ...]
+    origin: Origin | None = None
 
     @property
     def payers(self) -> tuple[bytes, ...]:
@@ -115,14 +128,18 @@ def plus(base: Usage, delta: Usage, sign: int = 1) -> Usage:
 
 
 def encode_removal(removal: Removal) -> bytes:
-    return _REMOVAL.pack(codec.VERSION, *removal[:4], *removal.weight) + b"".join(removal.accounts)
+    version, origin = (codec.VERSION, b"") if removal.origin is None else (_WITH_ORIGIN, _ORIGIN.pack(*removal.origin))
+    return _REMOVAL.pack(version, *removal[:4], *removal.weight) + origin + b"".join(removal.accounts)
 
 
 def decode_removal(value: bytes) -> Removal:
-    if len(value) < _REMOVAL.size or value[0] != codec.VERSION or value[1] >= len(_STAGES):
+    has_origin = bool(value) and value[0] == _WITH_ORIGIN
+    end = _REMOVAL.size + _ORIGIN.size * has_origin
+    if len(value) < end or value[0] not in (codec.VERSION, _WITH_ORIGIN) or value[1] >= len(_STAGES):
         raise CorruptState("not a removal")
     _, stage, volume, turn, cookie, size, inodes = _REMOVAL.unpack_from(value)
-    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), decode_accounts(value, _REMOVAL.size))
+    origin = Origin._make(_ORIGIN.unpack_from(value, _REMOVAL.size)) if has_origin else None
+    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), decode_accounts(value, end), origin)
 
 
 def decode_accounts(value: bytes, start: int) -> tuple[bytes, ...]:

@@ -86,7 +86,7 @@ class LimitChecks:
                 owners[owner] = owners.get(owner, Cost()).plus(cost)
         self._require_volume(volume, total.bytes, total.files + total.dirs + names)
         for (prefix, number), cost in owners.items():
-            self._require(self.accounts.owner(volume, prefix, number), cost, prefix, number)
+            self.require_owner(volume, prefix, number, cost)
 
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check the quotas for the extra cost of an inode that changes from `old` to `new`, possibly with another owner."""
@@ -124,6 +124,20 @@ class LimitChecks:
     def require_further_name(self, volume: int) -> None:
         """Check the volume's capacity for another name of a file."""
         self._require_volume(volume, 0, 1)
+
+    def require_restore(self, plain: Mapping[int, Cost], shifts: Sequence[tuple[Shift, Cost]]) -> None:
+        """Check the directories' quotas for many moves out of the trash together.
+
+        `shifts` has the moves that may cost less than their charges, because of hard links or open files. `plain` has the sum
+        of the others for each target directory.
+        """
+        sums, moves = self.accounts.sums([*plain.items()]), [shift for shift, _ in shifts]
+        charges = [*plain.items(), *[(shift.directory, cost) for shift, cost in shifts]]
+        self._require_once(charges, lambda directory: self._growth(moves, directory).plus(sums.get(directory, Cost())))
+
+    def require_owner(self, volume: int, prefix: bytes, number: int, cost: Cost) -> None:
+        """Check that the quota of a user or a group has room for `cost`."""
+        self._require(self.accounts.owner(volume, prefix, number), cost, prefix, number)
 
     def require_release(self, inode: Inode) -> None:
         """Check that the quotas of the owner and the group have room for an inode that leaves the trash."""

@@ -112,9 +112,9 @@ class Removals:
         total = budgets.plus(Usage(*used(account)), overhang)
         return any(map(min, overhang, budgets.excess(total, account.limits.quota), strict=True))
 
-    def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
+    def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...], origin: budgets.Origin | None = None) -> Inode:
         """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""
-        budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
+        budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts, origin))
         return self._set_trashed(inode, True)
 
     def release(self, inode: Inode) -> Inode:

@@ -19,7 +19,7 @@ from keelfs.core.inode import acl_store, inode_flags, usage, xattrs
 from keelfs.core.inode.protection import CLOSED, UMASK, Loss, Permissions, lost_barriers
 from keelfs.core.model import Inode
 from keelfs.core.space import quotas
-from keelfs.core.tree.trash import former_parent, walk_up
+from keelfs.core.tree.trash import walk_up
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Limits on how many ancestors and ACL bytes are examined. To be safe, an unexamined ancestor of the source is assumed to admit
@@ -94,15 +94,15 @@ def _closed(txn: ReadTxn, directories: Iterable[Inode | None]) -> list[Permissio
     return [*distinct.values()]
 
 
-def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid: int) -> Inode:
-    """Narrow the permissions of an entry of the trash that is about to move to `target`. The caller stores the inode.
+def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, old_place: int, target: int, uid: int) -> Inode:
+    """Narrow the permissions of a removed inode that the user `uid` is about to move to `target`. The caller stores the inode.
 
-    If a directory above the old place may have kept the owner out, the entry goes to `uid`, who restores it.
+    If a directory above the old place may have kept the owner out, the inode goes to root, unless the owner restores it.
     """
     target_chain = ctx.accounting.above(target)
     common = set(target_chain)
     source: list[Inode | None] = []
-    for directory in walk_up(txn, former_parent(txn, inode), target_chain[-1], _RESTORE_LEVELS_MAX):
+    for directory in walk_up(txn, old_place, target_chain[-1], _RESTORE_LEVELS_MAX):
         if directory is not None and directory.ino in common:
             target_chain = target_chain[: target_chain.index(directory.ino)]
             break
@@ -110,9 +110,12 @@ def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid
     target_dirs = islice(walk_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(target_chain))
     before = permissions_of(txn, inode)
     lost = between(txn, source, target_dirs, uid)
-    after = before.copied_by(uid, lost) if formats.has_0_6(txn) else before.behind(lost)
+    after = before.copied_by(uid if uid == inode.uid else 0, lost) if formats.has_0_6(txn) else before.behind(lost)
     if after.access != before.access:  # the ACL keeps its size, so no account changes
         number = acl_store.use(txn, inode.volume, after.access)
         acl_store.release(txn, inode.acl)
         inode = inode._replace(acl=number)
-    return inode._replace(mode=after.mode, uid=after.uid)  # no owner is charged for an entry of the trash
+    confined = inode._replace(mode=after.mode, uid=after.uid)
+    if not inode.flags & inode_flags.TRASHED:  # no owner is charged for an entry of the trash
+        ctx.accounting.change_inode(inode, confined)
+    return confined

@@ -51,6 +51,7 @@ class OpenDirectory:
     has_trash: bool | None = None  # caches trash.is_enabled_for
     budgets: tuple[bytes, ...] | None = None  # caches Removals.limited_above
     gates: dict[int, bytes] = field(default_factory=dict)  # caches the encoded gates on the way here, by user
+    way: bytes | None = None  # caches trash.way_to
 
 
 class OpenRun:

@@ -9,6 +9,7 @@ Rules
  - `.trash` and its hour directories ("hours") belong to root. Each directory inside an hour belongs to the user whose files it
    holds, and admits nobody else. That user sees only the entries whose old place is within reach (old_places.py). Users cannot
    change these directories, and only removals add entries to them (inode_flags.TRASH).
+ - The record of a removal has its origin, which decides whether users other than the owner may restore the entry.
  - A removed file leaves all quotas, and counts in budgets instead (space/budgets.py). What does not fit there is deleted at
    once: a removal is never refused because of the trash.
  - An hour's directory is named after the time of day, which may be wrong. So its btime holds the end of the hour in steady
@@ -18,6 +19,8 @@ Rules
 from __future__ import annotations
 
 import errno
+import hashlib
+import struct
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
@@ -52,6 +55,9 @@ HAS_GATES: Final = 0o1000
 #: A removal examines at most this many directories and bytes of their ACLs. Beyond that, the entry is left to root.
 _GATE_LEVELS_MAX: Final = 256
 _GATE_ACL_BYTES_MAX: Final = 64 << 10
+#: The way of an entry whose old place was too deep to examine. It matches no other way.
+NO_WAY: Final = bytes(budgets.WAY_BYTES)
+_WAY_STEP: Final = struct.Struct(">QIIIQ")
 
 _TYPE: Final = 0o170000
 _DIR: Final = 0o040000
@@ -131,7 +137,7 @@ def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost
         trashed = _set_attribute(txn, ctx, trashed, FULL_NAME, name)
     if inode.uid and formats.has_0_6(txn):
         trashed = _set_attribute(txn, ctx, trashed, GATES, _gates_for(run, source, inode.uid) or None)
-    trashed = removals.keep(trashed, cookie, accounts)
+    trashed = removals.keep(trashed, cookie, accounts, _origin(run, source) if formats.has_0_6(txn) else None)
     directory.put_entry(txn, owner_dir.inode.ino, label, inode.ino, inode.mode >> 12, cookie)
     return Lost(trashed, (*arrivals, (run.touch(owner_dir, is_dir, cookie + 1), label)))
 
@@ -181,6 +187,25 @@ def walk_up(txn: ReadTxn, ino: int, top: int = 0, levels: int = len(ancestors.LE
 
 def _is_root(txn: ReadTxn, directory: Inode) -> bool:
     return bool(directory.nlink) and not directory.parent and txn.get(keys.detached(directory.volume, directory.ino)) is None
+
+
+def way_to(txn: ReadTxn, ino: int) -> bytes:
+    """Return a digest of a directory and its ancestors, with their permissions, or NO_WAY.
+
+    While it stays the same, a file in the directory is accessible to the same users.
+    """
+    digest = hashlib.blake2b(digest_size=budgets.WAY_BYTES)
+    for ancestor in walk_up(txn, ino, levels=_GATE_LEVELS_MAX):
+        if ancestor is None:
+            return NO_WAY
+        digest.update(_WAY_STEP.pack(ancestor.ino, ancestor.uid, ancestor.gid, ancestor.mode, ancestor.acl))
+    return digest.digest()
+
+
+def _origin(run: OpenRun, source: OpenDirectory) -> budgets.Origin:
+    if source.way is None:
+        source.way = way_to(run.txn, source.inode.ino)
+    return budgets.Origin(run.ctx.wall_ns, 0 if source.cred is None else source.cred.uid, source.way)
 
 
 def _gates_for(run: OpenRun, source: OpenDirectory, uid: int) -> bytes:

@@ -85,6 +85,7 @@ def requests_about(target: Sample, own: Sample, slice_id: int) -> dict[str, Any]
         "measure a snapshot": pb.MeasureSnapshot(ino=top, number=1),
         "get a schedule": pb.GetSchedule(ino=top),
         "list changes": pb.ListChanged(ino=top),
+        "compare entries": pb.CompareEntries(parent=top, parent2=top, names=[b"."]),
         "statfs": pb.StatFs(ino=top),
         "test a lock": pb.GetLock(ino=file, type=1, last=9),
         "lock": pb.SetLock(ino=file, type=1, last=9),

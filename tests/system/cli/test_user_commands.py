@@ -498,11 +498,11 @@ def test_a_channel_does_not_bypass_the_kernels_link_and_truncate_checks(here: Pa
     assert send_as(ALICE, mount, truncate, *links, path=mount.in_volume(alice)) == [errno.EPERM] * 3 + [0]
 
 
-def test_trash_restore_warns_that_it_skips_the_files_of_other_users(alice: Path) -> None:
+def test_trash_restore_brings_back_the_files_of_other_users_too(alice: Path) -> None:
     (alice / "set/roots").touch()
     ok(ALICE, "file remove @/set", alice)
-    assert "leaves out" in ok(ALICE, "trash restore @ set", alice)
-    assert os.listdir(alice / "set") == ["secret"]
+    assert "leaves out" not in ok(ALICE, "trash restore @ set", alice)
+    assert {path.name: path.stat().st_uid for path in (alice / "set").iterdir()} == {"secret": ALICE.uid, "roots": 0}
 
 
 @pytest.mark.full

@@ -6,9 +6,9 @@ import math
 
 from jepsen import defects
 from keelfs.dashboard import change_search
-from keelfs.metaserver.admin import recent_trash
+from keelfs.metaserver.admin.trash import listing
 
 
 def patch() -> None:
-    defects.patch(recent_trash, READ_MAX=1000)
+    defects.patch(listing, READ_MAX=1000)
     defects.patch(change_search, SEARCH_S=0, _WINDOW_S=math.inf)

@@ -124,7 +124,7 @@ def test_a_tree_is_restored_from_the_trash(admin, scene):
     admin.open("/trash")
     expect(admin.row("Removed files", "/home/ada/draft.txt")).to_contain_text("1 MiB")
     admin.follow("Restore: old")
-    admin.expect_text("Restore old in volume test?")
+    admin.expect_text(" of test:/old?")
     assert not (scene.fast / "old").exists()
     admin.press("Restore")
     admin.expect_text("3 files and directories are restored.")

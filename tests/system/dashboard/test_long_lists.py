@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from bench.sessions.reports import host_of
-from keelfs.admin.volume.trash_view import WholeTrash
+from keelfs.client.attr import Attr
 from keelfs.config import own_certificates
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.activity_pb2 import MountsRequest
@@ -41,7 +41,7 @@ async def change_each_file(url, request_of):
 
 def directory_of(url):
     with cluster_client(url, "") as client:
-        return WholeTrash(client, VOLUME).directory(b"flat")
+        return Attr(client.inode_info(VOLUME, path=b"flat").attr).ino
 
 
 def creation(parent, name):

@@ -122,7 +122,7 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
     for arguments in (("list", cluster.url), ("restore", cluster.url, "secret")):
         assert keelfs("trash", *arguments, *options, env=env, check=False).returncode == ExitCode.DENIED
     refusal = keelfs("trash", "restore", team.url, "a/b", "--to", f"{team.url}/a/none/deeper", *options, env=env, check=False)
-    assert f"'{name}/a/none' does not exist" in refusal.stderr
+    assert f"'/{name}/a/none' does not exist" in refusal.stderr
     keelfs("trash", "restore", f"{team.url}/a/b", ".", *options, env=env)
     assert (top / "a/b/c/f").read_text() == "mine"
 

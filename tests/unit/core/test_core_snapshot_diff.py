@@ -20,7 +20,7 @@ from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.serving import snapshot_changes
+from keelfs.metaserver.serving import entry_comparison, snapshot_changes
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.budget import Budget
@@ -50,6 +50,8 @@ class FakeSnapshots:
         if request.HasField("list_changed"):
             snapshot_changes.page(txn, None, request.list_changed, response)
             self.world.serve(e.Sweep(self.world.volume, 1, (), 0))
+        elif request.HasField("compare_entries"):
+            entry_comparison.page(txn, None, request.compare_entries, response)
         elif request.HasField("getattr"):
             response.attr = wire.encode_attr(reads.getattr(txn, request.getattr.ino))
         else:
@@ -65,6 +67,16 @@ class FakeSnapshots:
         return await diff(cast("Any", self), b"%d" % old, b"%d" % new if new else None)
 
 
+def observed(copy: Copy, path: bytes) -> tuple[object, ...]:
+    """What a diff compares of a path."""
+    inode, contents, xattrs = copy[path]
+    if inode.is_dir:
+        contents = {other for other in copy if other and other.rpartition(b"/")[0] == path}
+    else:
+        contents = inode.size, inode.mtime_ns, inode.rdev, contents[0] if inode.is_reg else contents
+    return inode.mode, inode.uid, inode.gid, inode.flags, contents, xattrs
+
+
 def expected_diff(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
     changes = []
     for path in old.keys() | new.keys():
@@ -72,7 +84,8 @@ def expected_diff(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
         inodes = {change: side[0] for change, side in sides.items() if side}
         if len(inodes) == 1 or len({stat.S_IFMT(inode.mode) for inode in inodes.values()}) == 2:
             changes += [(name, change, inode.is_dir) for change, inode in inodes.items()]
-        elif len({(inode.ino, inode.version) for inode in inodes.values()}) == 2:
+        # A compaction changes the extents, but not the version.
+        elif len({(inode.ino, inode.version) for inode in inodes.values()}) == 2 and observed(old, path) != observed(new, path):
             changes.append((name, "modified", inodes["added"].is_dir))
     return sorted(changes)
 
@@ -125,6 +138,7 @@ async def test_a_snapshot_diff_matches_a_comparison_of_full_copies(
         monkeypatch.setattr("keelfs.core.snapshots.history.SPANS_MAX", 1)
     for seed in budget.seeds():
         monkeypatch.setattr(snapshot_changes, "WORK", 1 + (seed + is_vague) % 2 * 5)
+        monkeypatch.setattr(entry_comparison, "WORK", 1 + seed % 3)
         assert await require_exact(seed, 500 if seed % 3 == 2 else 250)
 
 

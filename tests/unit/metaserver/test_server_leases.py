@@ -615,6 +615,7 @@ def test_every_request_that_names_an_inode_has_a_footprint() -> None:
     immutable = {"file_urls", "check_blocks", "read_block", "read_digests"}
     snapshots = {"create_snapshot", "list_snapshots", "list_changed"}  # they wait for the reports of leaseholders instead
     snapshots.update(("measure_snapshot", "get_schedule"))
+    snapshots.add("compare_entries")  # it follows list_changed and the listings of its directories
     leasing = {"acquire_lease", "load_entries", "rotate_lease"}
     snapshots |= {"schedule_snapshots"}  # the leader waits for those reports when it creates a scheduled snapshot
     assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "check_copy", *leasing} | immutable | snapshots

@@ -85,6 +85,7 @@ FOREIGN: dict[str, Callable[[Targets], list[Any]]] = {
     "measure_snapshot": lambda t: [pb.MeasureSnapshot(ino=t.root, number=t.snapshot)],
     "get_schedule": lambda t: [pb.GetSchedule(ino=t.root)],
     "list_snapshots": lambda t: [pb.ListSnapshots(ino=t.root)],
+    "compare_entries": lambda t: [pb.CompareEntries(parent=t.root, parent2=t.root, names=[b"."])],
     "list_changed": lambda t: [pb.ListChanged(ino=number_in(slot_of(t.snapshot), t.root))],
     "create_snapshot": lambda t: [pb.CreateSnapshot(ino=t.root, name=b"n")],
     "delete_snapshot": lambda t: [pb.DeleteSnapshot(volume=t.volume, number=t.snapshot)],

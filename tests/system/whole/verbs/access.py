@@ -358,7 +358,7 @@ def _restore_from_trash(step: Step) -> None:
         _command(step, ROOT, "trash", "restore", old.parent, old.name)
         twin.adopt(step.top)
         return
-    user = step.pick([*(user for user in USERS if user.uid == entry.owner[0]), ROOT])
+    user = step.pick([*(user for user in USERS if user.uid == entry.owner[0]), step.pick(list(USERS)), ROOT])
     elsewhere = step.pick([(), (), ("--to", _directory(step))])
     may_write = _may(user, old.parent)
     if _command(step, user, "trash", "restore", old.parent, old.name, *elsewhere):

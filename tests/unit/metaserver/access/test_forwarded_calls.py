@@ -62,7 +62,7 @@ def stop_following(copy):
 def test_only_unary_calls_are_forwarded_and_none_that_changes_grants_or_volumes():
     assert not any(METHODS[method].server_streaming or METHODS[method].client_streaming for method in FORWARDED)
     for_admins = {method for method in FORWARDED if Role.MOUNT not in RULES[method].roles}
-    assert for_admins == {"Admin.Restore", "Admin.RestoreSnapshot", "Admin.SetJunction"}
+    assert for_admins == {"Admin.Restore", "Admin.RestoreRemoved", "Admin.RestoreSnapshot", "Admin.SetJunction"}
 
 
 def test_a_session_forwards_the_same_calls_as_the_admin_port():

@@ -10,7 +10,8 @@ import pytest
 from keelfs.core.access.grant import Role
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.admin import call_rules, gate, recent_trash, summaries
+from keelfs.metaserver.admin import call_rules, gate, summaries
+from keelfs.metaserver.admin.trash import listing, scanning
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from tests.kit.real.served_dashboard import token_of
@@ -123,8 +124,8 @@ async def test_a_dashboard_summary_reads_only_part_of_a_huge_directory(site, mon
 
 
 async def test_recent_trash_is_paged_and_lists_the_roots_of_removed_trees(site, monkeypatch):
-    monkeypatch.setattr(recent_trash, "READ_MAX", 4)
-    monkeypatch.setattr(recent_trash, "_STEP", 3)
+    monkeypatch.setattr(listing, "READ_MAX", 4)
+    monkeypatch.setattr(scanning, "STEP", 3)
     peer = await site.admin.peer()
     async with admin_connection(site.admin) as call:
         await call.ok("Admin.SetVolume", name="vol", settings_json='{"trash_days": 1}')

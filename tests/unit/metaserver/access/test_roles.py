@@ -29,6 +29,7 @@ EXPECTED = {
     "Admin.ListTrash": ("", VOL),
     "Admin.RecentTrash": ("", VOL),
     "Admin.Restore": ("", VOL),
+    "Admin.RestoreRemoved": ("", VOL),
     "Admin.ReadSnapshots": ("mount", OWN),
     "Admin.ChangeSnapshots": ("mount", OWN),
     "Admin.RestoreSnapshot": ("", VOL),

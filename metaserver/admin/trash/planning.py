@@ -1,0 +1,273 @@
+"""Plans a restore: the moves that bring removed files back, from the top down. Nothing is changed here.
+
+Rules
+ - A removed directory whose name is free moves back. If a directory has the name, the two are *merged*: that one stays, and
+   gets the contents.
+ - Nothing is replaced. A requested file whose name is in use refuses the restore. A file inside a directory is skipped.
+ - Of the files with one name in a directory, the one that was removed last comes back.
+ - Nothing moves within the trash. So after any number of the moves, each file is either in place or found by its former path.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from keelfs.base.paced import paced
+from keelfs.core import keys
+from keelfs.core.cluster import formats
+from keelfs.core.errors import FsError
+from keelfs.core.footprint import find
+from keelfs.core.inode import inode_flags
+from keelfs.core.inode.inode_flags import JUNCTION, TRASH, TRASHED
+from keelfs.core.inode.permission import EXEC, WRITE
+from keelfs.core.model import Inode
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.trash_rights import TrashRights
+from keelfs.metaserver.activity import claims
+from keelfs.metaserver.admin.trash import scanning
+from keelfs.metaserver.admin.trash.former_paths import label_of, origin_of
+from keelfs.metaserver.admin.trash.selecting import Contents, Version, turn_of
+
+#: The leader holds a plan in memory, at about 600 bytes for each file.
+MOVES_MAX: Final = 1_000_000
+_SKIPPED_NAMED: Final = 20
+
+
+class Place(NamedTuple):
+    """A former directory, and a name in it."""
+
+    directory: int
+    name: bytes
+
+
+class RestoreRefused(FsError):
+    def __init__(self, place: Place, code: int, detail: str = "") -> None:
+        super().__init__(code, detail)
+        self.place = place
+
+
+class Target(NamedTuple):
+    """A directory that gets files. If it is in the trash itself, `after` is the index of the move that brings it back."""
+
+    ino: int
+    after: int | None = None
+
+
+class Move(NamedTuple):
+    """Takes the inode `ino` from `label` in the directory `source`, and gives it the name `name` in `target`."""
+
+    ino: int
+    source: int
+    label: bytes
+    target: Target
+    name: bytes
+    place: Place
+
+
+class _Source(NamedTuple):
+    """A directory whose removed files are restored. If it is merged, what it still contains must move too."""
+
+    ino: int
+    is_removed: bool
+    is_merged: bool = False
+
+
+class _Candidate(NamedTuple):
+    rank: int  # the highest wins a name
+    ino: int
+    source: _Source
+
+
+class Plan:
+    """The moves of one restore, each after that of its directory. Methods raise RestoreRefused.
+
+    `merged` has the former names of the merged directories, parents first. With `to`, files go there instead of to the live
+    directories that they were in.
+    """
+
+    def __init__(self, txn: ReadTxn, rights: TrashRights, contents: Contents, to: Inode | None) -> None:
+        self._txn = txn
+        self._rights = rights
+        self._contents = contents
+        self._to = None if to is None else Target(to.ino)
+        self.moves: list[Move] = []
+        self.merged: dict[int, bytes] = {}
+        self.skipped = 0
+        self.skipped_places: list[Place] = []
+        self.is_incomplete = False
+        self._targets: dict[int, Target] = {}  # where the contents of each planned inode go
+        self._taken: dict[tuple[int, bytes], int] = {}  # the index of the move that takes a name
+        self._filled: set[int] = set()
+        self._work: deque[tuple[list[_Source], Target]] = deque()
+
+    async def add(self, version: Version | None, live: Version | None, name: bytes) -> None:
+        """Plan a removed version of a path, and what was removed from the `live` directory that has the path now."""
+        sources = [] if live is None else [_Source(live.inode.ino, is_removed=False)]
+        target = None if live is None else self._to or Target(live.inode.ino)
+        # For a live directory this is set in any case, so that it does not reveal whether others have removed something.
+        self.is_incomplete |= version is None and bool(self._rights.cred.uid)
+        if version is not None:
+            target = self._requested(version, name)
+            if version.inode.is_dir:
+                sources.insert(0, self._source(version.inode.ino))
+        if sources and target is not None:
+            self._work.append((sources, target))
+        while self._work:
+            await self._fill(*self._work.popleft())
+
+    def _source(self, ino: int) -> _Source:
+        return _Source(ino, is_removed=True, is_merged=self._targets[ino].ino != ino)
+
+    def _requested(self, version: Version, new_name: bytes) -> Target:
+        """Plan a requested file, after its removed ancestors. Returns where its contents go."""
+        way, target = ([version], self._to) if self._to else (version.way(), None)
+        for step in way:
+            inode, place = step.inode, Place(0 if step.above is None else step.above.inode.ino, step.name)
+            if not step.turn:
+                target = Target(inode.ino)
+            elif inode.ino in self._targets:
+                target = self._targets[inode.ino]
+            elif target is None:
+                raise RestoreRefused(place, errno.ENOENT, "its directory is gone for good")
+            elif target.ino == place.directory and not inode.flags & TRASHED:  # it comes back with its tree
+                if step is version and new_name:
+                    raise RestoreRefused(place, errno.EINVAL, "its directory is in the trash too; name another directory")
+                target = self._targets[inode.ino] = Target(inode.ino, target.after)
+            else:
+                target = self._requested_step(step, place, target, new_name if step is version and new_name else step.name)
+        assert target is not None
+        return target
+
+    def _requested_step(self, step: Version, place: Place, target: Target, name: bytes) -> Target:
+        inode, present = step.inode, self._present(target, name)
+        if present is not None and not self._is_mergeable(inode, present):
+            raise RestoreRefused(place, errno.EEXIST)
+        if present is not None:
+            return self._merge(inode, place, present, target, name)
+        is_own_way = target.ino == place.directory and target.after is not None
+        if not (step.is_shown or is_own_way) or not self._may_restore(inode, place.directory, is_carried=is_own_way):
+            raise RestoreRefused(place, errno.EPERM, "it belongs to another user, and you may not restore it")
+        return self._move(inode, place, target, name)
+
+    async def _fill(self, sources: Sequence[_Source], target: Target) -> None:
+        """Plan the contents of a directory."""
+        sources = [source for source in sources if source.ino not in self._filled]
+        self._filled.update(source.ino for source in sources)
+        newest: dict[bytes, _Candidate] = {}
+        async for name, candidate in paced(pair for source in sources for pair in self._candidates(source)):
+            if name not in newest or newest[name].rank < candidate.rank:
+                newest[name] = candidate
+        async for name, candidate in paced(newest.items()):
+            if (inode := find(self._txn, candidate.ino)) is not None:
+                self._place(inode, Place(candidate.source.ino, name), target)
+        for source in filter(self._is_descended, sources):
+            for ino in self._contents.subdirectories.get(source.ino, ()):
+                below = Target(ino, target.after) if source.is_removed else self._to or Target(ino)
+                self._work.append(([_Source(ino, source.is_removed)], below))
+
+    def _is_descended(self, source: _Source) -> bool:
+        """Whether the subdirectories that stay in a directory get their files back. Their names may be secret."""
+        if source.is_removed:
+            return not source.is_merged
+        inode = find(self._txn, source.ino)
+        return inode is not None and self._rights.may_list(inode)
+
+    def _candidates(self, source: _Source) -> Iterator[tuple[bytes, _Candidate]]:
+        txn, holder = self._txn, find(self._txn, source.ino)
+        is_carried = source.is_removed and not source.is_merged
+        for entry in self._contents.entries.get(source.ino, ()):
+            if (inode := find(txn, entry.ino)) is None or not inode.flags & TRASHED:
+                continue
+            if self._may_restore(inode, source.ino, is_carried=is_carried):
+                rank = turn_of(txn, inode.ino)
+                yield origin_of(txn, inode.ino, entry.name)[1], _Candidate(rank, inode.ino, source)
+            elif source.is_removed:
+                self.is_incomplete = True
+        for entry in scanning.listed(txn, source.ino) if source.is_merged and holder is not None else ():
+            if (inode := find(txn, entry.ino)) is not None and self._may_restore(inode, source.ino, is_carried=False):
+                yield entry.name, _Candidate(keys.U64_MAX, inode.ino, source)
+            else:
+                self.is_incomplete = True
+
+    def _may_restore(self, inode: Inode, old_place: int, *, is_carried: bool) -> bool:
+        """`is_carried` is set if the inode returns into its former directory, which comes back too."""
+        rights = self._rights
+        if not inode.flags & TRASHED:
+            holder = find(self._txn, old_place)
+            return holder is not None and rights.may_take(holder, inode)
+        if not is_carried or not rights.cred.uid:
+            return rights.shows(inode)
+        holder = find(self._txn, old_place)
+        return rights.has_same_way(inode) or (holder is not None and rights.shows(inode) and rights.may_take(holder, inode))
+
+    def _place(self, inode: Inode, place: Place, target: Target) -> None:
+        """Plan a file of a restored directory."""
+        if inode.ino in self._targets:  # it is on the way to a path that was requested before
+            if inode.is_dir:
+                self._work.append(([self._source(inode.ino)], self._targets[inode.ino]))
+        elif (present := self._present(target, place.name)) is None:
+            inside = self._move(inode, place, target, place.name)
+            if inode.is_dir:
+                self._work.append(([self._source(inode.ino)], inside))
+        elif target.after is not None:
+            pass  # the tree has a later version
+        elif self._is_mergeable(inode, present):
+            inside = self._merge(inode, place, present, target, place.name)
+            own = [] if self._to or inside.after is not None else [_Source(present.ino, is_removed=False)]
+            self._work.append(([self._source(inode.ino), *own], inside))
+        else:
+            self.skipped += 1
+            if len(self.skipped_places) < _SKIPPED_NAMED:
+                self.skipped_places.append(place)
+
+    def _present(self, target: Target, name: bytes) -> Inode | None:
+        """Return the inode that has a name, or will have it by an earlier move."""
+        if (index := self._taken.get((target.ino, name))) is not None:
+            return find(self._txn, self.moves[index].ino)
+        entry = directory.find(self._txn, target.ino, name)
+        return None if entry is None else find(self._txn, entry.ino)
+
+    def _is_mergeable(self, inode: Inode, present: Inode) -> bool:
+        if not (inode.is_dir and present.is_dir) or present.flags & (TRASH | JUNCTION):
+            return False
+        # A later Kubernetes claim with the same path may belong to somebody else.
+        is_claim = any(self._txn.get(keys.xattr(one.ino, claims.MARK)) is not None for one in (inode, present))
+        return not is_claim and self._rights.permits(present, EXEC)
+
+    def _merge(self, inode: Inode, place: Place, present: Inode, target: Target, name: bytes) -> Target:
+        self.merged[inode.ino] = place.name
+        inside = self._targets[inode.ino] = Target(present.ino, self._taken.get((target.ino, name), target.after))
+        return inside
+
+    def _move(self, inode: Inode, place: Place, target: Target, name: bytes) -> Target:
+        txn = self._txn
+        if len(self.moves) >= MOVES_MAX:
+            raise RestoreRefused(place, errno.E2BIG, f"a restore moves at most {MOVES_MAX:,} files; name subdirectories")
+        label, into = label_of(txn, inode), find(txn, target.ino)
+        source, label = (place.directory, place.name) if label is None else (inode.parent, label)
+        try:
+            self._require_movable(
+                inode, find(txn, source), into, is_carried=target.ino == place.directory and target.after is not None
+            )
+        except FsError as error:
+            raise RestoreRefused(place, error.errno, error.detail) from error
+        index = self._taken[target.ino, name] = len(self.moves)
+        self.moves.append(Move(inode.ino, source, label, target, name, place))
+        inside = self._targets[inode.ino] = Target(inode.ino, index)
+        return inside
+
+    def _require_movable(self, inode: Inode, source: Inode | None, target: Inode | None, *, is_carried: bool) -> None:
+        if source is None or target is None:
+            raise FsError(errno.EAGAIN, "its directory has just been deleted; try again")
+        if not is_carried and not self._rights.permits(target, WRITE | EXEC):
+            raise FsError(errno.EACCES, "you may not write in the directory that it would go to")
+        inode_flags.require_open(target)
+        inode_flags.require_unprotected(inode)
+        if not source.flags & TRASH:
+            inode_flags.require_unprotected(source)
+            if not formats.has_0_6(self._txn):
+                raise FsError(errno.EOPNOTSUPP, "until `keelfs cluster finalize`, its tree can only be restored as a whole")

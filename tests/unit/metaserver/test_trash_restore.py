@@ -1,0 +1,162 @@
+"""The leader's restore and listing of removed files: against a model, page by page, and when others interfere."""
+
+import asyncio
+import contextlib
+import errno
+import random
+import stat
+
+import pytest
+
+from keelfs.core import reads
+from keelfs.metaserver.activity import claims
+from keelfs.metaserver.admin.trash import listing, prechecks, restoring
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.waiting import until
+
+
+class Scene:
+    def __init__(self, site, peer, stub):
+        self.store, self.peer, self.stub = site.server.store, peer, stub
+
+    def live(self):
+        """The inode number of each path."""
+        found, pending = {}, [(b"", self.peer.root)]
+        while pending:
+            path, ino = pending.pop()
+            for entry in reads.readdir(self.store, ino, 0, 1000).entries:
+                if entry.name != b".trash":
+                    found[path + entry.name] = entry.dentry.ino
+                    pending += [(path + entry.name + b"/", entry.dentry.ino)] * stat.S_ISDIR(entry.dentry.type << 12)
+        return found
+
+    async def removed(self, **request):
+        """The former path of each removed inode, which no two pages may both have."""
+        rows, start = [], ()
+        while True:
+            depth = admin_pb2.TRASH_DEPTH_CONTENTS
+            page = await self.stub.RecentTrash(admin_pb2.RecentTrashRequest(volume="vol", depth=depth, start=start, **request))
+            rows += [(entry.ino, (entry.directory + b"/" + entry.name).lstrip(b"/")) for entry in page.entries]
+            if not (start := page.next):
+                assert len(dict(rows)) == len(rows)
+                return dict(rows)
+
+    def place(self, path):
+        above, _, name = path.rpartition(b"/")
+        return {"parent": self.live()[above] if above else self.peer.root, "name": name}
+
+    async def make(self, *paths):
+        """Names that begin with f are files."""
+        for path in paths:
+            if is_file(path):
+                ino_of(await self.peer.change(mknod=pb.MkNod(**self.place(path), mode=stat.S_IFREG | 0o644)))
+            else:
+                ino_of(await self.peer.change(mkdir=pb.MkDir(**self.place(path), mode=0o755)))
+
+    async def rm_r(self, top):
+        for path in sorted((path for path in self.live() if (path + b"/").startswith(top + b"/")), reverse=True):
+            request = {"unlink": pb.Unlink(**self.place(path))} if is_file(path) else {"rmdir": pb.RmDir(**self.place(path))}
+            ino_of(await self.peer.change(**request))
+
+    def restore(self, *paths, **request):
+        return self.stub.RestoreRemoved(admin_pb2.RestoreRemovedRequest(volume="vol", paths=paths, **request))
+
+
+def is_file(path):
+    return path.rpartition(b"/")[2].startswith(b"f")
+
+
+@contextlib.asynccontextmanager
+async def scene_in(tmp_path):
+    async with serving(tmp_path, volume=False) as site:
+        await site.make_volume(trash_days=1)
+        async with site.admin_stub() as stub:
+            yield Scene(site, await site.peer(), stub)
+
+
+@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 8)]])
+async def test_a_restore_replaces_nothing_loses_nothing_and_keeps_every_path(tmp_path, monkeypatch, seed):
+    rng, restored = random.Random(seed), 0
+    monkeypatch.setattr(listing, "READ_MAX", 7 + seed)
+    async with scene_in(tmp_path) as scene:
+        for _ in range(200 if seed else 80):
+            live, choice = scene.live(), rng.random()
+            if choice < 0.6 or not live:
+                above = rng.choice([b"", *[path + b"/" for path in sorted(live) if not is_file(path)] * 3])
+                await scene.make(*{above + rng.choice([b"a", b"b", b"f1", b"f2"])} - live.keys())
+            elif choice < 0.72:
+                await scene.rm_r(rng.choice(sorted(live)))
+            elif choice < 0.8:
+                await scene.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=rng.choice(sorted(live))))
+            elif removed := await scene.removed():
+                ino, path = rng.choice(sorted(removed.items()))
+                others = rng.choice([None, [], [rng.choice(sorted(removed.values()))], [b""]])
+                reply = await (scene.restore(path, version=ino) if others is None else scene.restore(path, *others))
+                now, left = scene.live(), await scene.removed()
+                assert not reply.missing
+                if reply.failure.errno:
+                    assert (reply.failure.errno, now, left) == (errno.EEXIST, live, removed)
+                    continue
+                restored += reply.restored
+                assert live.items() <= now.items()
+                assert path in now
+                assert others is not None or not is_file(path) or now[path] == ino
+                for number, former in removed.items():
+                    was_merged = not is_file(former) and former in now
+                    assert now.get(former) == number or left.get(number) == former or was_merged
+    assert restored
+
+
+async def test_a_restore_that_another_user_disturbs_can_be_finished(tmp_path, monkeypatch):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/f1", b"a/b", b"a/b/f2")
+        await scene.rm_r(b"a")
+        await scene.make(b"a")
+        before, check = await scene.removed(), prechecks.require_room
+
+        async def take_a_name(*arguments):
+            await check(*arguments)
+            await scene.make(b"a/b")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(prechecks, "require_room", take_a_name)
+            reply = await scene.restore(b"a")
+        assert (reply.restored, reply.failure.path, reply.failure.errno) == (1, b"a/b", errno.EEXIST)
+        assert await scene.removed() == {ino: path for ino, path in before.items() if path != b"a/f1"}
+        assert (await scene.restore(b"a")).restored == 1
+        assert (sorted(scene.live()), await scene.removed()) == ([b"a", b"a/b", b"a/b/f2", b"a/f1"], {})
+
+
+async def test_a_restore_that_has_begun_ends_without_its_caller(tmp_path, monkeypatch):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/b", b"a/b/f")
+        before, move_out, to_the_end, callers = scene.live(), restoring.move_out, restoring._to_the_end, []
+        await scene.rm_r(b"a")
+
+        async def note_caller(moving):
+            callers.append(asyncio.current_task())
+            await to_the_end(moving)
+
+        async def cancel_caller(*arguments):
+            if callers:
+                call.cancel()
+                await until(callers.pop().cancelling)
+            return await move_out(*arguments)
+
+        monkeypatch.setattr(restoring, "_to_the_end", note_caller)
+        monkeypatch.setattr(restoring, "move_out", cancel_caller)
+        call = scene.restore(b"a")
+        await until(lambda: scene.live() == before)
+        assert call.cancelled()
+
+
+async def test_the_directory_of_a_claim_is_not_merged(tmp_path):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/f")
+        await scene.rm_r(b"a")
+        await scene.make(b"a")
+        ino_of(await scene.peer.change(setxattr=pb.SetXattr(ino=scene.live()[b"a"], name=claims.MARK, value=b"pvc-2")))
+        assert [(await scene.restore(path)).failure.errno for path in (b"a", b"a/f", b"")] == [errno.EEXIST] * 3
+        assert list(scene.live()) == [b"a"]
