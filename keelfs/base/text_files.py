@@ -6,6 +6,9 @@ import errno
 import os
 from typing import Final
 
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
 _BYTES_MAX: Final = 1 << 20
 
 
@@ -36,3 +39,11 @@ def text_of(data: bytes | bytearray, errors: str = "strict") -> str:
         return data.decode("utf-8-sig", errors)
     except UnicodeDecodeError:
         raise MalformedText("it is not UTF-8 text; save it as UTF-8, not as UTF-16 or in a code page") from None
+
+
+def require_utf8(path: str, of_what: str) -> None:
+    """Refuse a path that libraries or messages must take as text, if it is not UTF-8. Raises ClientError."""
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        raise ClientError(f"the path of {of_what} must be UTF-8; choose another one", exit_code=ExitCode.USAGE) from None

@@ -20,6 +20,7 @@ from typer.core import TyperCommand, TyperGroup
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.spelling import require_spelled_variables
+from keelfs.base.text_files import require_utf8
 from keelfs.cli import metavars
 
 _T = TypeVar("_T")
@@ -103,6 +104,7 @@ class Command(TyperCommand):
         try:
             with ExitStack() as stack:
                 data = Path(ctx.params["data"])
+                require_utf8(os.path.abspath(data), "a data directory")
                 stack.enter_context(preserving_owner(data))
                 if self.sets_up:
                     from keelfs.admin.node.node_directory import setting_up

@@ -9,6 +9,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.text_files import require_utf8
 
 
 def url_of(directory: str | Path) -> str:
@@ -23,8 +24,7 @@ def directory_of(url: str) -> Path:
 
 def require_whole(url: str) -> None:
     """Refuse a URL from a user if a part of its path would be dropped or altered. Raises ClientError."""
-    if re.search("[\udc80-\udcff]", url):
-        raise ClientError("the path of a store must be UTF-8; choose another one", exit_code=ExitCode.USAGE)
+    require_utf8(url, "a store")
     if url.lower().startswith("file:"):
         path = url.partition(":")[2].removeprefix("//")
         is_altered = re.search(r"[?#\t\r\n]", path) or unquote(path) != unquote(path, errors="surrogateescape")

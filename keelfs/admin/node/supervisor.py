@@ -38,7 +38,7 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
 from keelfs.core.numbers import GROUPS_MAX
-from keelfs.objects.store_urls import require_whole, url_of
+from keelfs.objects.store_urls import url_of
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos.referral import PORTS
 from keelfs.rpc.admin_client import AdminClient, admin
@@ -162,8 +162,8 @@ class Supervisor:
             )
         if not store_url:
             objects = self.plan.directory / "objects"
-            require_whole(store_url := url_of(objects))
             make_directory(objects)
+            store_url = url_of(objects)
         set_up_volume(client, VOLUME, former, {"store": store_url, "trash_days": TRASH_DAYS, **settings}, self._remark)
         if former is not None and settings:
             client.set_volume(VOLUME, json.dumps(settings))

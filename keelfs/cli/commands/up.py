@@ -14,6 +14,7 @@ from keelfs.base import link_guard
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
+from keelfs.base.text_files import require_utf8
 from keelfs.cli.commands.shared_options import DashboardOption, GroupsOption, MetricsOption
 from keelfs.cli.commands.volume_options import DataAccessOption, DurabilityOption
 from keelfs.client.volume_url import parse_address
@@ -43,6 +44,7 @@ def up(
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
     """Run a file system on this machine, and mount it. Prints its URL. Ctrl-C or `keelfs down DIR` stops it."""
+    require_utf8(str(directory.absolute()), "a data directory")
     directory = Path(os.path.abspath(directory))
     link_guard.require_unexposed(directory)
     mountpoint = Path(os.path.abspath(mountpoint)) if mountpoint is not None else None

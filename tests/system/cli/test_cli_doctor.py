@@ -8,6 +8,7 @@ import os
 import re
 import resource
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -21,6 +22,7 @@ import pytest
 from jepsen.clock import Clock
 from jepsen.network import run
 from keelfs.admin.doctor.scope import scope_of
+from keelfs.config import own_certificates
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel import protocol
 from keelfs.tls.certificates import make_client, renew
@@ -394,7 +396,10 @@ def test_doctor_never_tells_a_user_who_cannot_mount_that_there_are_no_problems(h
         assert doctor(secret, env=os.environ | {"KEELFS_KEY_FILE": str(home / "key")}).text_of("volume-key", "ok")
         for name, value in (("cache_size", "lots"), ("cache_dir", str(home / "key/below"))):
             assert f"{name}: " in report_of(run(cluster.url, env=os.environ | {f"KEELFS_{name.upper()}": value}))
-        report = Report(keelfs_as(ALICE, "doctor", cluster.url, "--json", *LONG_TIMEOUT, check=False))
+        keelfs("token", "create", cluster.url, "--out", home / "token")
+        shutil.chown(home / "token", ALICE.uid)
+        login = ("--token-file", home / "token", "--tls-ca", shutil.copy(own_certificates.authority() / "ca.crt", home))
+        report = Report(keelfs_as(ALICE, "doctor", cluster.url, *login, "--json", *LONG_TIMEOUT, check=False))
         assert "mount as the user who owns the store" in report.text_of("store", "problem"), report
         without_fuse = ["unshare", "-m", "sh", "-c", 'mount --bind /dev/null /dev/fuse && exec "$@"', "-"]
         for target, finding in (((), r"problem +fuse "), ((cluster.data(),), r"warning +fuse ")):

@@ -97,7 +97,9 @@ def test_commands_on_a_volume_take_odd_names(cluster, s3_port, form, name):
     with closing(Bucket(s3_port)) as bucket:
         script = ON_A_VOLUME + (ON_A_MOUNT if form == "path" else "")
         run_all(script, cluster.env, {"@": place, "^": spelled, "NAME": f"./{file}", "BUCKET": bucket.url})
-    cluster.keelfs("file", "remove", json.loads(cluster.keelfs("find", place, "--name", "*f2", "--json").stdout)["path"])
+    for line in cluster.keelfs("find", place, "--name", "*f2", "--json").stdout.splitlines():
+        cluster.keelfs("file", "remove", json.loads(line)["path"])
+    assert not (directory / f"{file}2").exists()
     assert (directory / file).read_text() == (directory / f"{file}3" / file).read_text() == "contents"
 
 
@@ -126,8 +128,9 @@ def test_commands_on_local_files_take_odd_names(module_home, name):
 
 
 @pytest.mark.full
-def test_a_store_whose_path_is_not_utf_8_is_refused(tmp_path):
-    done = keelfs("up", "-d", tmp_path / os.fsdecode(b"caf\xe9"), check=False)
+@pytest.mark.parametrize("words", [("up", "-d"), ("server", "-d", "--data")])
+def test_a_data_directory_whose_path_is_not_utf_8_is_refused(tmp_path, words):
+    done = keelfs(*words, tmp_path / os.fsdecode(b"caf\xe9"), check=False)
     assert (done.returncode, "must be UTF-8" in done.stderr) == (2, True), done.stderr
 
 
