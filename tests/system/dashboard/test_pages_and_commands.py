@@ -231,6 +231,16 @@ def test_live_updates_move_no_row_under_the_pointer(tab, cluster):
     expect(names).to_have_text(["new", "c", "b"])
 
 
+def test_the_confirmation_of_a_restore_shows_the_path(tab, cluster):
+    for name in ("here", "there"):
+        (file := directory(cluster, name) / "result.csv").touch()
+        file.unlink()
+    tab.open("/trash?volume=test&search=result")
+    with tab.page.expect_navigation():
+        tab.row("Removed files", "/there/result.csv").get_by_role("link", name="Restore").click()
+    expect(tab.page.locator(".dialog")).to_contain_text("/there/result.csv")
+
+
 def test_a_new_volume_shows_no_rehearsal_from_before_it_existed(tab, cluster):
     cluster.keelfs("backup", "verify", cluster.address)
     cluster.keelfs("format", cluster.url_of("young"), "--store", f"file://{cluster.home}/young", "--capacity", "1MiB")
