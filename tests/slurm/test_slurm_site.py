@@ -15,6 +15,7 @@ from typing import Final
 import pytest
 
 from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.edits import EDITS
 from tests.kit.examples.reader import follow
 from tests.kit.waiting import wait_for
 from tests.slurm.machines import ADMIN, HERE, LIMIT_S, S3, USERS, Machine, started
@@ -59,6 +60,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             for shell in shells[block.place]:
                 follow([block], shell, _SUBSTITUTIONS)
         login.run(_DATA_SET, "alice")
+        for user, line in EDITS:
+            login.run(f"cd /shared/projects/speech; {line}", user)
         for user in USERS:
             login.run(f"cp {HERE}/train.py .", user)
         yield machines

@@ -13,7 +13,11 @@ from pathlib import Path
 import pytest
 
 from keelfs.base.exit_codes import ExitCode
-from tests.kit.real.cluster import Cluster
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.comparison import matches
+from tests.kit.examples.edits import EDITS
+from tests.kit.examples.reader import with_names
+from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE, BOB, CAROL, User, as_user
@@ -71,6 +75,20 @@ def test_a_colleague_sees_who_wrote_replaced_removed_and_restored_a_file(team: P
     team.chmod(0o711)
     for path in (team, file, team / "cnofig"):
         assert "config" not in keelfs_as(CAROL, "watch", "--history", path, check=False).stdout
+
+
+def test_the_users_guide_shows_who_changed_a_file(team: Path) -> None:
+    """The tests on Slurm follow the whole guide. This one needs no Slurm."""
+    users = {"bob": BOB, "carol": CAROL}
+    for name, line in EDITS:
+        shell(users[name], team, line)
+    typed = {"/shared/projects/speech": str(team), "bob": str(BOB.uid)}
+    shown = {f"  {user.uid}  ": f"  {name}  " for name, user in users.items()}
+    shown |= {socket.gethostname(): "login", f"{VOLUME}:/{team.name}": "projects:/speech"}
+    (block,) = [block for block in blocks_of("docs/guides/for-users.md", "slurm_alice") if "keelfs watch" in block.text]
+    for step in block.steps:
+        printed = keelfs_as(ALICE, *with_names(step.command, typed).split()[1:])
+        assert matches(step, with_names(printed.stdout + printed.stderr, shown).splitlines()), printed
 
 
 @pytest.mark.parametrize("size", [10, 100_000, 5 << 20])
