@@ -1058,7 +1058,6 @@ class Request(_message.Message):
     MEASURE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     GET_SCHEDULE_FIELD_NUMBER: _builtins.int
     LIST_CHANGED_FIELD_NUMBER: _builtins.int
-    COMPARE_ENTRIES_FIELD_NUMBER: _builtins.int
     ADMIN_CALL_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
     MKDIR_FIELD_NUMBER: _builtins.int
@@ -1094,6 +1093,7 @@ class Request(_message.Message):
     JUDGE_MARKS_FIELD_NUMBER: _builtins.int
     OFFER_MARK_FIELD_NUMBER: _builtins.int
     LOG_HELD_FIELD_NUMBER: _builtins.int
+    COMPARE_ENTRIES_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     FIRST_CHANGE_FIELD_NUMBER: _builtins.int
     LAST_CHANGE_FIELD_NUMBER: _builtins.int
@@ -1284,10 +1284,6 @@ class Request(_message.Message):
         """Lists the directories in or below which something may have changed since a snapshot."""
 
     @_builtins.property
-    def compare_entries(self) -> Global___CompareEntries:
-        """Compares files of two directories."""
-
-    @_builtins.property
     def admin_call(self) -> Global___AdminCall:
         """Makes an admin call about files."""
 
@@ -1428,6 +1424,10 @@ class Request(_message.Message):
         """Makes the leader log the changes that it holds for this session."""
 
     @_builtins.property
+    def compare_entries(self) -> Global___CompareEntries:
+        """Compares files of two directories."""
+
+    @_builtins.property
     def writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For the changelog: the users whose data a CommitSlices or CreateFile has, or who asked for a Fallocate or CopyRange. At most
         256. It does not affect the state. The leader removes users as whom the grant may not act.
@@ -1482,7 +1482,6 @@ class Request(_message.Message):
         measure_snapshot: Global___MeasureSnapshot | None = ...,
         get_schedule: Global___GetSchedule | None = ...,
         list_changed: Global___ListChanged | None = ...,
-        compare_entries: Global___CompareEntries | None = ...,
         admin_call: Global___AdminCall | None = ...,
         create: Global___Create | None = ...,
         mkdir: Global___MkDir | None = ...,
@@ -1518,6 +1517,7 @@ class Request(_message.Message):
         judge_marks: Global___JudgeMarks | None = ...,
         offer_mark: Global___OfferMark | None = ...,
         log_held: Global___LogHeld | None = ...,
+        compare_entries: Global___CompareEntries | None = ...,
         ticket: _builtins.bytes = ...,
         first_change: _builtins.int = ...,
         last_change: _builtins.int = ...,
@@ -1528,7 +1528,7 @@ class Request(_message.Message):
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "compare_entries", b"compare_entries", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "first_change", b"first_change", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "judge_marks", b"judge_marks", "last_change", b"last_change", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "log_held", b"log_held", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "offer_mark", b"offer_mark", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "compare_entries", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle", "judge_marks", "offer_mark", "log_held"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle", "judge_marks", "offer_mark", "log_held", "compare_entries"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
