@@ -135,6 +135,6 @@ def test_the_copy_button_copies_commands_without_their_output() -> None:
 
 def test_every_docs_example_uses_a_code_fence_that_a_test_runs() -> None:
     assert len(pages_with("```console")) >= 30
-    places = "hosts|kubernetes|slurm_(admin|all|alice|bob|carol)"
+    places = "hosts|huggingface|kubernetes|slurm_(admin|all|alice|bob|carol)"
     assert lines_with(rf"# -> |^ +```console|^```sh \w|^```console (?!({places})$)", "*.md") == []
     assert {line.partition(":")[0] for line in lines_with("^```console$", "*.md")} == set(pages_with("```console"))

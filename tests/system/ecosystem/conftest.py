@@ -10,7 +10,8 @@ import pytest
 
 from tests.system.ecosystem.container import Team, running
 
-collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else ["test_distributed_checkpoint.py", "test_libraries.py"]
+_LARGE = ["test_distributed_checkpoint.py", "test_hugging_face.py", "test_libraries.py"]
+collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else _LARGE
 
 
 @pytest.fixture(scope="module")
