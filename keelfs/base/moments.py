@@ -37,7 +37,7 @@ def parse_future_time(text: str, now_ns: int, error: Refusal = usage_error) -> i
 
 
 def _parse(text: str, now_ns: int, direction: int, error: Refusal) -> int:
-    words = (text := trimmed(text, error)).lower()
+    words = (text := trimmed(text, error, "long")).lower()
     if words == "now":
         return now_ns
     if words in _DAYS:

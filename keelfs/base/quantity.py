@@ -100,15 +100,15 @@ def parse_age(text: str, error: Refusal = usage_error) -> int:
     return parse_whole_seconds(text, error)
 
 
-def trimmed(text: str, error: Refusal) -> str:
+def trimmed(text: str, error: Refusal, excess: str = "large") -> str:
     """Return a short value with its white space, such as a pasted no-break space, reduced to single spaces between words."""
     if len(text) > _TEXT_MAX:
-        raise error(f"{text[:40]!r}... is too long; a value has at most {_TEXT_MAX} characters")
+        raise error(f"{text[:40]!r}... is too {excess}; a value has at most {_TEXT_MAX} characters")
     return " ".join(text.split())
 
 
 def _seconds(text: str, error: Refusal) -> Fraction:
-    malformed = f"{(text := trimmed(text, error))!r} is not a duration; write for example 500ms, 30s, 1h30m or 2w"
+    malformed = f"{(text := trimmed(text, error, 'long'))!r} is not a duration; write for example 500ms, 30s, 1h30m or 2w"
     if not _TERMS.fullmatch(text):
         raise error(malformed)
     terms: list[tuple[str, str]] = _TERM.findall(text)

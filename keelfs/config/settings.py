@@ -220,7 +220,7 @@ def _read_file(path: Path) -> dict[str, Any]:
     except MalformedText as error:
         raise ClientError(f"cannot read {path}: {error.strerror}", exit_code=ExitCode.USAGE) from error
     except tomllib.TOMLDecodeError as error:
-        reason = f'{path} is not valid TOML: {error}; write values in straight quotes, as in cache_size = "10GiB"'
+        reason = f'{path} is not valid TOML: {error}; write values in quotes, as in cache_size = "10GiB"'
         raise ClientError(reason, exit_code=ExitCode.USAGE) from error
 
 
@@ -240,7 +240,7 @@ def _checked(name: str, value: object, origin: object) -> Any:
         reason = "variables are not expanded here; write the whole path, or begin it with ~"
     elif isinstance(value, str):
         return value.strip().lower() if name in _CHOICES else value
-    elif type(value) is int:
+    elif type(value) is int and name not in (*_PATHS, *_CHOICES):
         return str(value)
     else:
         reason = "write the value in quotes"

@@ -146,7 +146,7 @@ def format_volume(
         "block_bytes": parse_size(block_size),
         "inline_bytes": parse_size(inline),
         "capacity_bytes": parse_large_size(capacity),
-        "capacity_inodes": parse_count(inodes or "0"),
+        "capacity_inodes": parse_count(inodes or "0", partial(typer.BadParameter, param_hint="--inodes")),
         "acl": acl,
         "trash_days": trash_days,
         "durability": durability,
