@@ -58,13 +58,13 @@ from keelfs.fuseclient.kernel.negotiation import (
 )
 from keelfs.fuseclient.kernel.new_sizes import AFTER_PAGES, NEW_SIZES
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
+from keelfs.fuseclient.kernel.route_context import RouteContext
 from keelfs.fuseclient.kernel.routes import (
     INODES_IN_REPLY,
     STALE_IF_MISSING,
     OnSignal,
     Reply,
     Route,
-    RouteContext,
     reply_keeping_name,
     routes,
 )

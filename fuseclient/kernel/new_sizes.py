@@ -10,7 +10,7 @@ from keelfs.client.attr import Attr, size_of
 from keelfs.fuseclient.kernel import codec, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import RouteContext
+from keelfs.fuseclient.kernel.route_context import RouteContext
 from keelfs.fuseclient.kernel.size_resets import sets_size
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import secrets
 import subprocess
@@ -195,11 +196,12 @@ class SizeResets:
         return await self._with_safe_size(ino, attr)
 
     async def resize(self, ino: int, while_locked: Callable[[], Awaitable[Attr]]) -> None:
-        """Make a reset whose attributes come from `while_locked`."""
+        """Make a reset whose attributes come from `while_locked`. The root's lock may be waiting for the other mount."""
         if self.can_reset(ino):
             reset = self._start_reset(ino)
             reset.while_locked = while_locked
-            await asyncio.wait([reset.ended])
+            if await self._passes(ROOT_ID, lambda: reset.lookups > 0 or reset.ended.done()):
+                await asyncio.wait([reset.ended])
 
     def getattr(self, ino: int, fh: int | None, pid: int = 0) -> Attr | Awaitable[Attr]:
         """Answer a GETATTR or a STATX."""
@@ -307,16 +309,25 @@ class SizeResets:
             return
         else:
             running, child = self._lowerings, self._lowerings.get(ino) or self._start_lowering(ino, file, end)
+
+        def is_done() -> bool:
+            return running.get(ino) is not child
+
+        has_passed = await self._passes(ROOT_ID, lambda: child.lookups > 0 or is_done(), deadline_s)
+        has_passed = has_passed and await self._passes(None if child.is_lowering else ino, is_done, deadline_s)
+        if not has_passed or (child.has_failed and self.can_resize(ino)):
+            raise refusal()
+
+    async def _passes(self, lock: int | None, has_passed: Callable[[], bool], deadline_s: float = math.inf) -> bool:
+        """Wait for a step of a child that needs the lock of this inode. Returns False if that lock seems to be deadlocked."""
         unlocked_s = monotonic() + DEFER_S
-        while running.get(ino) is child:
-            lock = ino if child.lookups else ROOT_ID  # the one that the child needs next
-            if (child.is_lowering and child.lookups) or (monotonic() > unlocked_s and self._files.start_barrier(lock) is None):
+        while not has_passed():
+            if lock is None or (monotonic() > unlocked_s and self._files.start_barrier(lock) is None):
                 unlocked_s = monotonic()
             if monotonic() >= min(unlocked_s + LOCKED_S, deadline_s):
-                raise refusal()
+                return False
             await asyncio.sleep(POLL_S)
-        if child.has_failed and self.can_resize(ino):
-            raise refusal()
+        return True
 
     def _start_lowering(self, ino: int, file: FollowedFile, end: int) -> _Child:
         child = self._lowerings[ino] = _Child(is_lowering=True)

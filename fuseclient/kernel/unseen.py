@@ -15,7 +15,8 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import RouteContext, close_created, close_directory, close_file
+from keelfs.fuseclient.kernel.route_context import RouteContext
+from keelfs.fuseclient.kernel.routes import close_created, close_directory, close_file
 from keelfs.fuseclient.kernel.waiting import Pending
 
 log = get_logger(__name__)

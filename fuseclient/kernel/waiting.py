@@ -28,7 +28,8 @@ from keelfs.client.operations import Caller
 from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import OnSignal, Route, RouteContext
+from keelfs.fuseclient.kernel.route_context import RouteContext
+from keelfs.fuseclient.kernel.routes import OnSignal, Route
 
 CHANGE_GRACE_S: Final = 2.0
 EXIT_GRACE_S: Final = 5.0

@@ -22,7 +22,8 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import OnSignal, Reply, Route, RouteContext
+from keelfs.fuseclient.kernel.route_context import RouteContext
+from keelfs.fuseclient.kernel.routes import OnSignal, Reply, Route
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.records import TakeoverRecords

@@ -91,6 +91,7 @@ class LeaderRole:
         # A claim may block requests for minutes, whereas all other waits end within seconds.
         if frame.withdrawn:
             self._tables.leases.claims.withdraw(stream, stream.withdrawn)
+            self._tables.followers.withdraw(stream, stream.withdrawn)
         # The grace period need not wait for a client that takes no exclusive leases, and so answers no recall. That holds only
         # from the first frame after the attach. At the attach, the client may still have been using its shared lease from the
         # previous leader, or showing stale pages.

@@ -156,7 +156,6 @@ class Admission:
             or table.grace(stream.volume, stream.session)
             or table.claims.any_in(stream.volume)
             or self.removals.active
-            or self.followers
             or self.ranges.concerns(stream)
         ):
             return True

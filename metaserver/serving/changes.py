@@ -217,7 +217,7 @@ class LoggedChanges:
         self._submit(session, stream, request, kind, raw, item)
 
     def _drop(self, stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
-        """Answer a change that has passed admission, but is not logged."""
+        """Answer a change that is not logged, and release what its admission may have taken."""
         self.admission.ranges.end(stream.session, request.seq)
         self.admission.followers.end(stream.session, request.seq)
         _answer_without_logging(stream, request, answer)
@@ -252,7 +252,7 @@ class LoggedChanges:
             # The first copy is still in progress and may succeed, so this copy waits for its outcome.
             stream.lane.begin_write(1)
         else:
-            _answer_without_logging(stream, request, error)
+            self._drop(stream, request, error)
             return True
         return False
 

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.core.declaration import Depends
+from keelfs.core.entry import SetAttrValid
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.operations import requests_with
 from keelfs.metaserver.access.guard import Forbidden
@@ -154,7 +155,8 @@ class Requests:
                     continue
                 raw = request.SerializeToString()  # the guard may have altered it
             # A write-back change, which has `at_ns`, never waits for another lease, because waiting would reorder the journal.
-            may_meet_lease = may_wait and kind and not (is_change and request.at_ns)
+            is_truncation = kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE  # see session/followers.py
+            may_meet_lease = (may_wait or is_truncation) and kind and not (is_change and request.at_ns)
             if passed.failure is not None:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ETIMEDOUT, str(passed.failure)))
             elif may_meet_lease and self._awaits_leases(session, stream, request, kind, raw, passed):

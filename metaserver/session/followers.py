@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -30,6 +30,7 @@ class _Truncation:
     ino: int
     number: int
     key: tuple[int, int]  # its session and seq
+    request: tuple[Stream, int] | None  # its stream and ID, until it goes to the log
     told: list[Stream]
     awaited: set[Stream]
     resume: Callable[[], None] | None  # None once it may go ahead
@@ -45,15 +46,13 @@ class Followers:
         self._is_finalized = is_finalized
         self._by_inode: dict[int, dict[Stream, None]] = {}  # ordered, so that simulations repeat exactly
         self._by_stream: dict[Stream, set[int]] = {}
-        self._silent: set[Stream] = set()  # they have missed a deadline, and are not waited for until they answer
+        #: These have missed a deadline, and are not waited for until they answer in time. Each has its last announcement's
+        #: number and time.
+        self._silent: dict[Stream, tuple[int, float]] = {}
         self._truncations: dict[int, _Truncation] = {}  # by inode
         self._by_number: dict[int, _Truncation] = {}
         self._by_key: dict[tuple[int, int], _Truncation] = {}
         self._numbers = itertools.count(1)
-
-    def __bool__(self) -> bool:
-        """Whether a truncation may have to wait."""
-        return bool(self._by_inode or self._truncations)
 
     def take(self, stream: Stream, report: meta_pb2.Writers) -> None:
         inodes = self._by_stream.setdefault(stream, set())
@@ -63,7 +62,9 @@ class Followers:
             inodes.add(ino)
             self._by_inode.setdefault(ino, {})[stream] = None
         for number in report.ready:
-            self._silent.discard(stream)
+            last, told_s = self._silent.get(stream, (0, 0.0))
+            if number == last and _now_s() < told_s + ANNOUNCED_S:
+                self._silent.pop(stream, None)
             if (truncation := self._by_number.get(number)) is not None:
                 self._stop_awaiting(truncation, stream)
 
@@ -71,9 +72,14 @@ class Followers:
         for ino in [*self._by_stream.get(stream, ())]:
             self._unfollow(stream, ino)
         self._by_stream.pop(stream, None)
-        self._silent.discard(stream)
-        for truncation in [each for each in self._truncations.values() if each.key[0] == stream.session and each.resume]:
-            self.end(*truncation.key)  # the client sends it again
+        self._silent.pop(stream, None)
+        self.withdraw(stream, None)  # the client sends them again
+
+    def withdraw(self, stream: Stream, ids: Container[int] | None) -> None:
+        """End the truncations with these request IDs, or all, that a stream has not got into the log yet."""
+        for truncation in [*self._truncations.values()]:
+            if (request := truncation.request) is not None and request[0] is stream and (ids is None or request[1] in ids):
+                self.end(*truncation.key)
 
     def defers(self, stream: Stream, request: meta_pb2.Request, resume: Callable[[], None]) -> bool:
         """Return whether a SetAttr must wait. If so, `resume` is called later, and must ask again. Call `end` after it."""
@@ -82,6 +88,7 @@ class Followers:
             return False
         if (running := self._truncations.get(ino)) is not None:
             if running.key == key and running.resume is None:
+                running.request = None
                 return False
             running.queued.append(resume)
             self._stop_awaiting(running, stream)
@@ -91,7 +98,9 @@ class Followers:
         if not told or key in self._by_key or not self._is_finalized():
             return False
         number = next(self._numbers)
-        truncation = _Truncation(ino, number, key, told, {*told} - self._silent, resume, Alarm(partial(self._expire, number)))
+        awaited, deadline = {*told} - self._silent.keys(), Alarm(partial(self._expire, number))
+        truncation = _Truncation(ino, number, key, (stream, request.id), told, awaited, resume, deadline)
+        self._silent |= dict.fromkeys({*told} - awaited, (number, _now_s()))
         self._truncations[ino] = self._by_number[number] = self._by_key[key] = truncation
         truncation.deadline.set(ANNOUNCED_S)
         _announce(truncation, is_over=False)
@@ -129,8 +138,12 @@ class Followers:
         if truncation.resume is None:
             self.end(*truncation.key)
         for stream in [*truncation.awaited]:
-            self._silent.add(stream)
+            self._silent[stream] = (0, 0.0)
             self._stop_awaiting(truncation, stream)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _announce(truncation: _Truncation, *, is_over: bool) -> None:

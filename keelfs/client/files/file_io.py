@@ -324,7 +324,7 @@ class FileIo:
         """Return whether a new handle gets FOPEN_DIRECT_IO. docs/internals/decisions/0102-appends.md gives the reasons."""
         access = flags & os.O_ACCMODE
         if access == os.O_RDONLY:
-            return 0 < self.direct_read_bytes <= size_of(attr) or self._is_changing(file)
+            return 0 < self.direct_read_bytes <= size_of(attr) or self._is_changing(file) or _has_no_cached_reads(file)
         if flags & os.O_DIRECT:  # its writes can then be short, and run in parallel
             return access == os.O_WRONLY or bool(flags & os.O_APPEND) or self._is_changing(file)
         if not flags & os.O_APPEND:
@@ -875,6 +875,14 @@ def _looks_mapped(file: OpenFile, offset: int, length: int) -> bool:
     """Return whether a write could be the write-back of a mapping: whole pages inside a file from which the kernel has read."""
     end = offset + length
     return file.has_pages and not offset % PAGE_BYTES and (end == file.size or (end < file.size and not end % PAGE_BYTES))
+
+
+def _has_no_cached_reads(file: OpenFile) -> bool:
+    """Return whether the kernel may have too large a size, which nothing can lower while the file has its cached writers."""
+    if not file.cached_writers or file.in_kernel is None:
+        return False
+    kernel = file.in_kernel.kernel
+    return kernel.old_size(file.ino) > file.size and not kernel.can_reset(file.ino)
 
 
 def _is_at_end(file: OpenFile, offset: int) -> bool:

@@ -169,7 +169,9 @@ class KernelFile:
             return
         if not await self._wait_for_append(self.kernel.start_barrier(self.ino)):
             return  # the caller itself has the lock, so its answer may have the size
-        if not await self.kernel.reset_size(self.ino) or self.kernel.is_behind(self.ino, min(new_size, size())):
+        while await self.kernel.reset_size(self.ino) and self.kernel.is_behind(self.ino, min(new_size, size())):
+            await self._size_to_store(size)  # an earlier answer has capped the reset's size
+        if not self.kernel.can_reset(self.ino):
             await self._raise_between_appends(await self._size_to_store(size))
         self.kernel.void_answers(self.ino)  # the next append may have begun
 

@@ -117,3 +117,16 @@ def test_a_plain_users_mount_takes_part_for_a_file_of_another_user(home: Path) -
             rotate(Path(user.path.name, "log"), there)
 
         assert Fork(run).wait()[0] == 0
+
+
+@pytest.mark.full
+def test_a_sidecar_serves_new_readers_of_a_shortened_file_beside_an_idle_writer(home: Path) -> None:
+    """Nothing can lower the kernel's size for certain while that writer could begin, so these readers bypass the cache."""
+    require("fuse", "other-users", "fusermount3")
+    with Cluster(home) as cluster, all_kinds(cluster) as mounts:
+        here, there = mounts["sidecar"].path / "log", mounts["root"].path / "log"
+        there.write_bytes(RECORD * 20)
+        with open(here, "rb") as early, open(os.open(here, os.O_WRONLY), "wb"):
+            assert early.read(10) == RECORD[:10]
+            os.truncate(there, len(RECORD))
+            assert [here.read_bytes() for _ in range(3)] == [RECORD] * 3

@@ -93,6 +93,7 @@ async def test_a_silent_follower_delays_one_truncation(monkeypatch: pytest.Monke
     await until(lambda: rotator.sent)
     monkeypatch.setattr(followers, "ANNOUNCED_S", 3600)
     table.end(1, 1)
+    follower.answer()  # too late, as from a mirror that lags
     rotator.set_attributes(2)
     await until(lambda: 2 in rotator.sent)
     table.end(1, 2)
@@ -122,5 +123,13 @@ async def test_nobody_waits_for_a_stream_that_has_ended() -> None:
     table.defers(rotator.stream, pb.Request(seq=2, setattr=pb.SetAttr(ino=INO, valid=SetAttrValid.SIZE)), lambda: None)
     table.drop_stream(rotator.stream)
     assert not follower.is_paused
-    table.drop_stream(follower.stream)
-    assert not table
+
+
+async def test_followers_go_on_if_the_truncation_is_withdrawn() -> None:
+    table = table_for(1, 2)
+    rotator, follower = Mount(table, 1), Mount(table, 2)
+    table.defers(rotator.stream, pb.Request(id=5, seq=1, setattr=pb.SetAttr(ino=INO, valid=SetAttrValid.SIZE)), lambda: None)
+    table.withdraw(rotator.stream, [4])
+    assert follower.is_paused
+    table.withdraw(rotator.stream, [5])
+    assert not follower.is_paused

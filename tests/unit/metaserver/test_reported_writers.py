@@ -10,7 +10,6 @@ from keelfs.core.cluster import formats
 from keelfs.core.model import Mode
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.session import writers
-from keelfs.metaserver.session.followers import Followers
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.writers import Writers
 from keelfs.protos import meta_pb2 as pb
@@ -49,10 +48,10 @@ def test_a_report_counts_only_while_its_session_has_the_file_open() -> None:
 
 
 def test_a_client_that_may_only_read_cannot_take_the_cache_from_others() -> None:
-    tables = Mock(writers=Writers(opened_by(1)), followers=Followers(opened_by(1), lambda: True))
+    tables = Mock(writers=Writers(opened_by(1)), followers=Mock())
     LeaderTables.take_writers(tables, stream_of(1, Mode.READ_ONLY), pb.Writers(appending=[INO], followed=[INO]))
     assert not tables.writers
-    assert not tables.followers
+    tables.followers.take.assert_not_called()
 
 
 def test_the_reports_of_a_stream_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -327,7 +327,7 @@ SCENARIOS = {
     "one directory, in order": (lookups_in_order, 0.2, 0.2),
     "one directory, ten listed entries": (listing, 0.23, 0.23),
     "missing names": (missing_names, 0.2, 1),
-    "maps of small files": (reads, 0.7, 1.2),
+    "maps of small files": (reads, 0.75, 1.2),  # an open also keeps its directories cached (removed_trees.py)
     "pinned files": (pinned_files, 0.2, 1.1),
     "open and locked files": (locked_files, 0, 0),
     "maps of one file": (chunk_maps, 0.2, 1),

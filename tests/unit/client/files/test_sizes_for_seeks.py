@@ -46,7 +46,7 @@ async def test_the_size_is_not_raised_during_a_call_that_may_be_a_first_append(h
 async def test_beside_cached_appends_a_reset_raises_the_size(can_reset: bool) -> None:
     """Regression: an append began between the barrier and the notification, and a follower read it at the wrong offset."""
     kernel = MagicMock(dropped=lambda ino: None, start_barrier=lambda ino: None, is_behind=lambda ino, size: False)
-    kernel.reset_size = AsyncMock(return_value=can_reset)
+    kernel.reset_size, kernel.can_reset = AsyncMock(return_value=can_reset), lambda ino: can_reset
     await KernelFile(kernel, INO).raise_for_reader(lambda: 700, may_cache_appends=True)
     assert kernel.raise_size.called != can_reset
 

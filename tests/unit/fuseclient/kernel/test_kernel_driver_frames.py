@@ -26,7 +26,7 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import RouteContext
+from keelfs.fuseclient.kernel.route_context import RouteContext
 from tests.kit.client.toy_filesystem import ROOT, ToyFilesystem
 from tests.kit.waiting import let_pass_async, until
 
