@@ -9,7 +9,7 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from typing import Annotated
@@ -99,6 +99,13 @@ def _has_groups(server: str, admin_at: str) -> bool:
     return False
 
 
+def _say_what_is_left_out(reader: FileCalls, target: str, volume: str, admin_at: str) -> None:
+    if isinstance(reader, MountCalls) and os.path.isdir(target) and patiently(partial(reader.uid_in, volume)):
+        say("this leaves out changes in subdirectories that you may not list")
+    if not volume and _has_groups(target, admin_at):
+        say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
+
+
 def watch(
     target: Annotated[
         str,
@@ -147,16 +154,20 @@ def watch(
         until_ns=until_ns,
         uid=USERS.number(user.strip()) if user else None,
     )
+    _print_changes(target, admin_at, select, cross=cross, history=history, resumes=bool(after), as_json=as_json)
+
+
+def _print_changes(
+    target: str, admin_at: str, select: Callable[..., Changes], *, cross: bool, history: bool, resumes: bool, as_json: bool
+) -> None:
+    """Print the changes of the target. `select` opens the stream of one tree."""
     volume, path = "", b""
     if names_volume(target):
         url = target_url(target)
         volume, path = url.volume, url.subdir
     gaps: list[str] = []
     reader = _client(target, admin_at)
-    if isinstance(reader, MountCalls) and os.path.isdir(target) and patiently(partial(reader.uid_in, volume)):
-        say("this leaves out changes in subdirectories that you may not list")
-    if not volume and _has_groups(target, admin_at):
-        say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
+    _say_what_is_left_out(reader, target, volume, admin_at)
     with select(reader, volume=volume, path=path) as changes:
         attached = patiently(lambda: junction.below(reader, volume, path, cross=cross)) if volume else []
         junction.report_skipped("the watch", [] if cross else attached)
@@ -178,7 +189,7 @@ def watch(
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else format_change(change), flush=not history)
             is_empty = False
-    if is_empty and changes.is_missing and not after:
+    if is_empty and changes.is_missing and not resumes:
         message = f"{plain(target)} does not exist, and no such change of it is recorded; check the path"
         raise ClientError("; ".join([message, *gaps]), errno=errno.ENOENT)
     if gaps:

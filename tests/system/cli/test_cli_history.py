@@ -19,6 +19,7 @@ from tests.kit.examples.edits import EDITS
 from tests.kit.examples.reader import with_names
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.held_mounts import Held, mounted
+from tests.kit.real.pod_traits import Trait
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE, BOB, CAROL, User, as_user
 from tests.kit.syscalls import copy_file_range
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.full
 def cluster(module_home: Path) -> Iterator[Cluster]:
     with Cluster(module_home) as running:
         running.start("--trash-days", "1")
-        running.mount("mnt")
+        running.mount("mnt", traits=Trait.NONE)  # it must see the processes of the commands
         yield running
 
 
