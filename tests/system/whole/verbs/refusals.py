@@ -28,17 +28,19 @@ def lock_sqlite_index(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.5)
 def read_replaced_object(step: Step) -> None:
-    """Replace a file's only object by a well-formed one, and read a part of it."""
+    """Replace the object of a file's last block by a well-formed one, and read a part of it."""
     step.log(name := f"replaced{step.number}")
-    cluster, data = step.world.cluster, step.rng.randbytes(1_600_000 + step.number)  # no other file is so large
+    cluster, last_bytes = step.world.cluster, 100_000 + step.number
+    data = step.rng.randbytes((2 << 20) + last_bytes)  # too large for a pack
+    others = cluster.objects(f"*_{last_bytes}")
     with (step.top / name).open("wb") as file:
         file.write(data)
         os.fsync(file)
     uuid = json.loads(step.command("volume", "show", cluster.url, "--json", is_logged=False))["settings"]["uuid"]
-    former = {path: replace_object(path, uuid) for path in cluster.objects(f"*_{len(data)}")}
+    former = {path: replace_object(path, uuid) for path in cluster.objects(f"*_{last_bytes}") - others}
     assert former
     with step.world.fresh_mount() as top, (top / name).open("rb", buffering=0) as file:
-        assert errno_of(os.pread, file.fileno(), 10, len(data) // 2) == errno.EIO
+        assert errno_of(os.pread, file.fileno(), 10, len(data) - 20) == errno.EIO
         for path, contents in former.items():
             path.write_bytes(contents)
         assert file.read() == data
