@@ -164,6 +164,8 @@ def restore(
     """Restore removed files. Directories are merged with existing ones, and nothing is replaced."""
     if len(what) > 1 and (version or name):
         raise ClientError("--version and --as are for one path; restore the paths one by one", exit_code=ExitCode.USAGE)
+    if "" in what:  # an unset shell variable must not restore everything
+        raise ClientError("a path is empty; name what to restore, or . for everything", exit_code=ExitCode.USAGE)
     if "/" in name:
         raise ClientError("--as takes a name without a slash; give the directory with --to", exit_code=ExitCode.USAGE)
     url, base = volume_path(target)
@@ -182,7 +184,8 @@ def restore(
             reply = calls.restore_removed(request) if [*arguments] != request.paths else reply
     if reply.missing:
         _explain_missing(target, is_filtered=reply.is_filtered)
-        what_is_missing = f"{f'version {version} of ' if version else ''}{os.fsdecode(reply.missing[0])!r}"
+        path = repr(os.fsdecode(reply.missing[0])) if reply.missing[0] else "files"
+        what_is_missing = f"{f'version {version} of ' if version else ''}{path}"
         advice = f"give a path relative to {target}, or list the files with: {command('trash', 'list', target, '--all')}"
         raise ClientError(f"the trash has no {what_is_missing}; {advice}", exit_code=ExitCode.FAILURE)
     _report_restored(reply, as_json)

@@ -101,6 +101,7 @@ class Plan:
         self.is_incomplete = False
         self._targets: dict[int, Target] = {}  # where the contents of each planned inode go
         self._taken: dict[tuple[int, bytes], int] = {}  # the index of the move that takes a name
+        self._links: set[tuple[int, Place]] = set()  # the planned names of files that have several
         self._filled: set[int] = set()
         self._work: deque[tuple[list[_Source], Target]] = deque()
 
@@ -122,6 +123,10 @@ class Plan:
     def _source(self, ino: int) -> _Source:
         return _Source(ino, is_removed=True, is_merged=self._targets[ino].ino != ino)
 
+    def _is_planned(self, inode: Inode, place: Place) -> bool:
+        """A tree that was removed in one step may have several hard links of a file, and each of them needs a move."""
+        return (inode.ino, place) in self._links if _has_links(inode) else inode.ino in self._targets
+
     def _requested(self, version: Version, new_name: bytes) -> Target:
         """Plan a requested file, after its removed ancestors. Returns where its contents go."""
         way, target = ([version], self._to) if self._to else (version.way(), None)
@@ -129,7 +134,7 @@ class Plan:
             inode, place = step.inode, Place(0 if step.above is None else step.above.inode.ino, step.name)
             if not step.turn:
                 target = Target(inode.ino)
-            elif inode.ino in self._targets:
+            elif self._is_planned(inode, place):
                 target = self._targets[inode.ino]
             elif target is None:
                 raise RestoreRefused(place, errno.ENOENT, "its directory is gone for good")
@@ -206,7 +211,7 @@ class Plan:
 
     def _place(self, inode: Inode, place: Place, target: Target) -> None:
         """Plan a file of a restored directory."""
-        if inode.ino in self._targets:  # it is on the way to a path that was requested before
+        if self._is_planned(inode, place):  # it is on the way to a path that was requested before
             if inode.is_dir:
                 self._work.append(([self._source(inode.ino)], self._targets[inode.ino]))
         elif (present := self._present(target, place.name)) is None:
@@ -257,6 +262,8 @@ class Plan:
             raise RestoreRefused(place, error.errno, error.detail) from error
         index = self._taken[target.ino, name] = len(self.moves)
         self.moves.append(Move(inode.ino, source, label, target, name, place))
+        if _has_links(inode):
+            self._links.add((inode.ino, place))
         inside = self._targets[inode.ino] = Target(inode.ino, index)
         return inside
 
@@ -271,3 +278,7 @@ class Plan:
             inode_flags.require_unprotected(source)
             if not formats.has_0_6(self._txn):
                 raise FsError(errno.EOPNOTSUPP, "until `keelfs cluster finalize`, its tree can only be restored as a whole")
+
+
+def _has_links(inode: Inode) -> bool:
+    return not inode.is_dir and inode.nlink > 1

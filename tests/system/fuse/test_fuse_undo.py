@@ -212,6 +212,32 @@ def test_a_merge_keeps_newer_files_and_names_them(team: Path, at_once: bool) -> 
 
 
 @full
+@pytest.mark.parametrize("paths", [["d"], ["d/a", "d/b", "d/e", "d/e/c", "d/whole"]])
+def test_a_merge_brings_back_every_hard_link_of_a_tree_that_was_removed_at_once(team: Path, paths: list[str]) -> None:
+    """Regression: only the first link of a file came back, without a warning. The quota has room for the file once."""
+    sh(ALICE, team, "mkdir -p d/e d/whole; yes | head -c 400000 > d/a; for name in b e/c whole/f; do ln d/a d/$name; done")
+    before = tree(team)
+    keelfs("file", "remove", team / "d")
+    keelfs("quota", "set", team, "--bytes", "600KiB", "--trash-bytes", "1GiB")
+    sh(ALICE, team, "mkdir -p d/e")
+    keelfs_as(ALICE, "trash", "restore", team, *paths)
+    assert (tree(team), (team / "d/a").stat().st_nlink, names(None, team, "--all")) == (before, 4, [])
+
+
+@full
+def test_restoring_everything_from_an_empty_trash_says_so(team: Path) -> None:
+    newcomer = User(CAROL.uid + 1000, CAROL.gid + 1000)
+    assert "the trash has no files;" in keelfs_as(newcomer, "trash", "restore", team.parent, ".", check=False).stderr
+
+
+@full
+def test_an_empty_path_restores_nothing(team: Path) -> None:
+    sh(ALICE, team, "touch f; rm f")
+    refusal = keelfs_as(ALICE, "trash", "restore", team, "", check=False)
+    assert (refusal.returncode, "a path is empty" in refusal.stderr, tree(team)) == (2, True, {})
+
+
+@full
 def test_a_file_taken_from_a_tree_that_was_removed_at_once_stays_private(team: Path) -> None:
     (public := team.with_name(team.name + "-public")).mkdir()
     sh(ALICE, team, "mkdir d; echo s > d/hush; chmod 644 d/hush")
