@@ -101,8 +101,8 @@ def _quotas(client: AdminClient, volume: str) -> list[admin_pb2.Quota]:
     return list(islice(client.quotas(volume), QUOTAS_MAX))
 
 
-def _quota(client: AdminClient, account: bytes) -> admin_pb2.Quota:
-    return client.quota(admin_pb2.QuotaAccount.FromString(account))  # a message cannot be the key of a cached answer
+def _quota(client: AdminClient, volume: str, kind: admin_pb2.QuotaKind.ValueType, number: int, path: bytes) -> admin_pb2.Quota:
+    return client.quota(admin_pb2.QuotaAccount(volume=volume, kind=kind, number=number, raw_path=path))
 
 
 def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryReply:

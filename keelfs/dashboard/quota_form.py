@@ -48,7 +48,8 @@ def whose(query: FormFields) -> str:
 
 async def present(visit: Visit) -> dict[str, Any]:
     """Return the quota as it is now, and the texts with which the form's fields begin."""
-    quota = await visit.ask(questions.QUOTA, _account(visit.query).SerializeToString())
+    account = _account(visit.query)
+    quota = await visit.ask(questions.QUOTA, account.volume, account.kind, account.number, account.raw_path)
     limits = quota.limits
     shown = {name: _exact(getattr(limits, name), _SIZE_UNITS) for name in ("bytes", "soft_bytes")}
     shown |= {name: str(getattr(limits, name) or "") for name in ("inodes", "soft_inodes")}
