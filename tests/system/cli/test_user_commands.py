@@ -74,7 +74,7 @@ ADMIN_COMMANDS: Final = (
     *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
     *("backup run @", "client evict @ 1", "client dismiss @ 1"),
     *("policy set @ exempt --yes", "policy remove @ --yes", "policy run @"),
-    "usage @ --bucket",
+    *("usage @ --bucket", "volume dumps @", "volume claim @"),
 )
 
 
