@@ -14,6 +14,7 @@ from typing import Final
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions, xattrs
+from keelfs.core.inode.permission import READ
 from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -60,7 +61,10 @@ def _child(txn: ReadTxn, guard: Guard | None, parent: int, name: bytes) -> Inode
         return None
     entry = directory.find(txn, parent, name) if 0 < len(name) <= NAME_MAX else None
     inode = None if entry is None else reads.getattr(txn, entry.ino)
-    return None if inode is None or (guard is not None and guard.subtree.hides(inode)) else inode
+    if inode is None or guard is None:
+        return inode
+    # A comparison with a file of one's own would confirm guesses about a file that one may not read.
+    return inode if not guard.subtree.hides(inode) and guard.permits(inode, (READ,)) else None
 
 
 def _records(txn: ReadTxn, ino: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Mode
+from keelfs.metaserver.access.binding import AWAITED
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
@@ -38,7 +40,10 @@ async def w(tmp_path):
 
 @pytest.mark.full
 async def test_denials_do_not_reveal_what_exists_outside_the_grant(w):
-    before = w.site.server.store.index_applied
+    store = w.site.server.store
+    # The leader binds a new grant to its directory in the background, with an entry of its own.
+    await until(lambda: grant_table.of_name(store, "bob")[0].binding != AWAITED)
+    before = store.index_applied
     places = [("vol", path) for path in (b"", b"secret", b"missing", b"owner", b"secret/file/x", b"own/..", b"own/../secret")]
     places += [("other", b"own"), ("none", b"own"), ("", b"")]
     for method in (*READS, "Changelog.Watch"):
@@ -53,7 +58,7 @@ async def test_denials_do_not_reveal_what_exists_outside_the_grant(w):
         await w.bob.ok(method, volume="vol", **{field: w.inos[b"own/sub"]})
     for volume in ("other", "none"):
         assert is_denied(await w.bob("Admin.ListQuotas", volume=volume))
-    assert w.site.server.store.index_applied == before
+    assert store.index_applied == before
     assert (await w.bob.ok("Admin.InodeInfo", volume="vol", ino=w.file)).paths == [b"/own/link"]
 
 
@@ -100,6 +105,18 @@ async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
     assert names.isdisjoint({b"closed", b"inner", b"hidden"})
     assert is_denied(await w.bob("Admin.Summary", volume="vol", path=b"own/closed"))
     assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own/closed"))
+
+
+async def test_a_comparison_confirms_no_guess_about_an_unreadable_file(w):
+    parents = {"parent": w.inos[b"own"], "parent2": w.inos[b"own/sub"]}
+    for parent in parents.values():
+        for name, mode in ((b"open", 0o644), (b"private", 0o600)):
+            ino = ino_of(await w.peer.change(create=pb.Create(parent=parent, name=name, mode=mode)))
+            assert not (await w.peer.change(setxattr=pb.SetXattr(ino=ino, name=b"user.pin", value=b"1234"))).errno
+    user = await w.site.mounted("eve", path=b"own", users=(7,), groups=(7,))
+    request = pb.CompareEntries(**parents, names=[b"open", b"private"])
+    assert (await w.peer.read(compare_entries=request)).equal_names == [b"open", b"private"]
+    assert (await user.read(compare_entries=request)).equal_names == [b"open"]
 
 
 async def test_a_tenants_changelog_shows_no_outside_path_and_no_other_client(w):
