@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _TEXT_MAX: Final = 256
 _PATH_MAX: Final = 4096
 _DIGITS_MAX: Final = 20
+_NUMBERS_MAX: Final = 32 << 10  # a position in the trash has a number for each level of a tree
 
 
 def url(page_path: str, /, **parameters: object) -> str:
@@ -46,7 +47,7 @@ class FormFields:
 
     def numbers(self, name: str) -> tuple[int, ...]:
         """Parse a field of numbers that are separated by dots. Raises ClientError."""
-        parts = self.text(name).encode().split(b".") if self.text(name) else []
+        parts = text.encode().split(b".") if (text := self.text(name, _NUMBERS_MAX)) else []
         if not all(part.isdigit() and len(part) <= _DIGITS_MAX and int(part) < 2**64 for part in parts):
             raise ClientError(f"the parameter {name} must be a number", exit_code=ExitCode.USAGE)
         return tuple(map(int, parts))

@@ -16,12 +16,14 @@ from keelfs.core.tree import directory, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.trash_rights import TrashRights
 from keelfs.metaserver.admin.trash.scanning import listed
+from keelfs.protocol.wire import PATH_BYTES_MAX
 
-#: Stands for the path of a directory that is gone for good, or that the user may not know.
+#: Stands for the path of a directory that is gone for good, that the user may not know, or that no request could name.
 UNKNOWN: Final = b"?"
 #: The names of directories by inode number. They outlast a call, and are checked before each use.
 type KnownNames = BoundedMap[int, bytes]
 NAMES_MAX: Final = 50_000
+_OVERHEAD_BYTES: Final = 100  # of each remembered directory
 
 
 def label_of(txn: ReadTxn, inode: Inode) -> bytes | None:
@@ -33,6 +35,14 @@ def label_of(txn: ReadTxn, inode: Inode) -> bytes | None:
 def origin_of(txn: ReadTxn, ino: int, label: bytes) -> tuple[int, bytes]:
     """Return the former directory and name of an entry of the trash."""
     return trash.origin_of(label, txn.get(keys.xattr(ino, trash.FULL_NAME)))
+
+
+def is_deleted(txn: ReadTxn, ino: int) -> bool:
+    """Whether a directory is deleted, or in a tree that is being deleted."""
+    for ancestor in trash.walk_up(txn, ino):
+        if ancestor is None or ancestor.flags & TRASHED:
+            return ancestor is None
+    return False
 
 
 def joined(path: bytes, name: bytes) -> bytes:
@@ -53,6 +63,8 @@ class FormerPaths:
         self._named = named
         self._paths: dict[int, bytes | None] = {rights.top.ino: b"/".join(components(rights.top_path))}
         self._cookies: dict[int, int] = {}  # how far each directory has been listed
+        self.homeless: set[int] = set()  # the directories whose paths begin with UNKNOWN
+        self.size = 0  # about how many bytes it holds
 
     async def of(self, ino: int) -> bytes | None:
         """Return a directory's path without a leading slash, or None if it is unknown."""
@@ -60,14 +72,25 @@ class FormerPaths:
         start = ino
         while ino not in self._paths:
             self._paths[ino] = None  # the names in a forged dump may form a cycle
+            self.size += _OVERHEAD_BYTES
             if (inode := find(self._txn, ino)) is not None and not inode.flags & TRASH and len(way) <= DEPTH_MAX:
                 way.append((inode, ino := trash.former_parent(self._txn, inode)))
         async for inode, parent in paced(reversed(way)):
-            if (above := self._paths[parent]) is None or (name := await self._name_of(inode)) is None:
-                break
-            if is_within(self._named, path := joined(above, name)) or self._may_know(inode, parent):
+            above = self._paths[parent]
+            if parent in self.homeless or (above is None and self._is_homeless(inode, parent)):
+                self.homeless.add(inode.ino)
+                above = above if parent in self.homeless else UNKNOWN
+            if above is None or (name := await self._name_of(inode)) is None:
+                continue
+            if len(path := joined(above, name)) > PATH_BYTES_MAX:
+                continue
+            if is_within(self._named, path) or self._may_know(inode, parent):
                 self._paths[inode.ino] = path
+                self.size += len(path)
         return self._paths[start]
+
+    def _is_homeless(self, inode: Inode, parent: int) -> bool:
+        return bool(inode.flags & TRASHED) and is_deleted(self._txn, parent) and self._rights.shows(inode)
 
     def _may_know(self, inode: Inode, parent: int) -> bool:
         rights = self._rights

@@ -15,7 +15,7 @@ from keelfs.base.paced import paced
 from keelfs.core import keys
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.model import DIRECTORY_TYPE, Inode
+from keelfs.core.model import DEPTH_MAX, DIRECTORY_TYPE, Inode
 from keelfs.core.space import budgets, quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
@@ -23,15 +23,15 @@ from keelfs.metaserver.access.trash_rights import TrashRights
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.admin.trash import scanning
 from keelfs.metaserver.admin.trash.former_paths import UNKNOWN, FormerPaths, KnownNames, is_within, joined, label_of, origin_of
+from keelfs.protocol.wire import PATH_BYTES_MAX
 from keelfs.protos import admin_pb2
 
 SHOWN: Final = 50
 SHOWN_MAX: Final = 1000
-#: A page ends after this many files have been examined, or when its paths have this many bytes.
+#: A page ends after this many files have been examined, or when their directories' paths or its own have this many bytes.
 READ_MAX: Final = 50_000
+DIRECTORY_BYTES_MAX: Final = 32 << 20
 _PATH_BYTES_MAX: Final = 256 << 10
-#: A page does not end deeper in a tree than this, so that its position fits into a link.
-_POSITION_MAX: Final = 20
 
 
 class _File(NamedTuple):
@@ -42,6 +42,7 @@ class _File(NamedTuple):
     name: bytes
     label: bytes
     entry: Inode
+    has_place: bool
 
 
 #: A position, and the file there if it may be listed.
@@ -75,10 +76,10 @@ class Listing:
             reply.bytes, reply.inodes = account.bytes, account.files + account.dirs
         self._hours = {hour.ino: hour.name async for hour in paced(scanning.listed(txn, record.ino))}
         limit, count, size = min(self._request.limit or SHOWN, SHOWN_MAX), 0, 0
-        async for position, file in self._steps(self._request.start[:_POSITION_MAX]):
+        async for position, file in self._steps(self._request.start[: DEPTH_MAX + 1]):
             is_match = file is not None and self._matches(file)
-            is_full = count >= READ_MAX or size > _PATH_BYTES_MAX or (is_match and len(reply.entries) >= limit)
-            if is_full and len(position) <= _POSITION_MAX:
+            is_spent = count >= READ_MAX or self._paths.size > DIRECTORY_BYTES_MAX or size > _PATH_BYTES_MAX
+            if count and (is_spent or (is_match and len(reply.entries) >= limit)):
                 reply.next.extend(position)
                 break
             count += 1
@@ -110,7 +111,7 @@ class Listing:
             return None  # only a secret name may have protected it
         if is_inner and directory != self._path and not is_within(self._path, joined(directory or UNKNOWN, name)):
             return None
-        return _File(ino, directory, name, label, entry)
+        return _File(ino, directory, name, label, entry, directory is not None and parent not in self._paths.homeless)
 
     def _find_shown_entry(self, ino: int) -> bool:
         """Whether a directory is an entry of the trash that the user sees, or a part of one."""
@@ -127,8 +128,7 @@ class Listing:
             if (child := next(children, None)) is None:
                 levels.pop()
                 continue
-            directory = None if holder.directory is None else joined(holder.directory, holder.name)
-            file = _File(child.ino, directory, child.name, joined(holder.label, child.name), top.entry)
+            file = _File(child.ino, _path_of(holder), child.name, joined(holder.label, child.name), top.entry, top.has_place)
             below = cookies[1:] if cookies and cookies[0] == child.cookie else ()
             if not below:
                 yield (*position, child.cookie), file
@@ -139,7 +139,8 @@ class Listing:
         path, inode = _path_of(holder), find(self._txn, holder.ino)
         leads_to_path = path != self._path and is_within(self._path, path)
         is_wanted = leads_to_path or (self._depth == admin_pb2.TRASH_DEPTH_CONTENTS and is_within(path, self._path))
-        if inode is None or not is_wanted or not self._rights.may_list(inode):
+        is_too_deep = len(path) > PATH_BYTES_MAX  # each level would hold longer paths
+        if inode is None or not is_wanted or is_too_deep or not self._rights.may_list(inode):
             return iter(())
         return scanning.listed(self._txn, holder.ino, max(cookies[0] - 1, 0) if cookies else 0)
 
@@ -162,7 +163,7 @@ class Listing:
             entry_uid=owner.uid,
             hour=self._hours.get(owner.parent, b"").decode(),
             directory=b"/" + (UNKNOWN if file.directory is None else file.directory),
-            has_place=file.directory is not None,
+            has_place=file.has_place,
             name=file.name,
             ino=inode.ino,
             removed_ns=file.entry.ctime_ns if removal.origin is None else removal.origin.wall_ns,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from keelfs.base.paced import paced
 from keelfs.core.access.grant import components
@@ -22,7 +22,10 @@ from keelfs.core.tree import directory, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.trash_rights import TrashRights
 from keelfs.metaserver.admin.trash import scanning
-from keelfs.metaserver.admin.trash.former_paths import UNKNOWN, origin_of
+from keelfs.metaserver.admin.trash.former_paths import UNKNOWN, is_deleted, origin_of
+
+#: The most entries of the trash, also older versions, that one restore holds in memory to choose from.
+ENTRIES_MAX: Final = 2_000_000
 
 
 class Version(NamedTuple):
@@ -71,7 +74,7 @@ class Versions:
                 self._entries[parent, name].append(ino)
             if with_homeless or UNKNOWN in names:
                 if parent not in is_gone:
-                    is_gone[parent] = _is_gone(txn, parent)
+                    is_gone[parent] = is_deleted(txn, parent)
                 if is_gone[parent] and (version := self._entry(ino, name, None)) is not None and version.is_shown:
                     self.homeless.append(version)
 
@@ -102,14 +105,6 @@ class Versions:
         return Version(inode, name, holder, turn_of(self._txn, ino), self._rights.shows(inode))
 
 
-def _is_gone(txn: ReadTxn, ino: int) -> bool:
-    """Whether a directory is deleted, or in a tree that is being deleted."""
-    for ancestor in trash.walk_up(txn, ino):
-        if ancestor is None or ancestor.flags & TRASHED:
-            return ancestor is None
-    return False
-
-
 class Contents:
     """What was removed from some directories and from the live and removed directories below them.
 
@@ -124,9 +119,13 @@ class Contents:
         self._is_inside: dict[int, bool] = {}
 
     async def read(self, volume: int, tops: Container[int]) -> None:
+        """Raises FsError if the directories have too many entries."""
+        count = 0
         async for entry in paced(scanning.labels(self._txn, volume)):
             if self._note(parent := trash.origin_of(entry.name, None)[0], tops):
                 self.entries[parent].append(entry)
+                if (count := count + 1) > ENTRIES_MAX:
+                    raise FsError(errno.E2BIG, f"more than {ENTRIES_MAX:,} files were removed there; name subdirectories")
 
     def _note(self, ino: int, tops: Container[int]) -> bool:
         """Return whether a directory is at or below one of `tops`, and record the way there."""

@@ -292,3 +292,7 @@ async def test_a_client_that_never_reads_loses_its_connection():
 def test_capitalizing_a_sentence_does_not_change_a_client_name():
     assert advice.sentence("speech has no grant for this path (EACCES)") == "speech has no grant for this path."
     assert advice.sentence("this needs the role admin") == "This needs the role admin."
+
+
+def test_a_link_keeps_a_position_deep_inside_a_removed_tree():
+    assert FormFields(b"start=" + b".".join([b"1234"] * 2000)).numbers("start") == (1234,) * 2000
