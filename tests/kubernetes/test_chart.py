@@ -107,6 +107,13 @@ def test_the_chart_accepts_the_same_volume_names_as_the_servers() -> None:
     assert schema["properties"]["volume"]["properties"]["name"]["pattern"] == f"^{VOLUME_NAME.pattern}$"
 
 
+@pytest.mark.parametrize("name", ["meta.sessionTtl", "meta.deleteDelay", "webhook.tokenTtl", "controller.checkInterval"])
+def test_the_chart_accepts_durations_as_the_conventions_write_them(name: str) -> None:
+    section, key = name.split(".")
+    pattern = json.loads((CHART / "values.schema.json").read_text())["properties"][section]["properties"][key]["pattern"]
+    assert [text for text in ("30s", "30min", "1h30m", "6M", "1h30") if re.search(pattern, text)] == ["30s", "30min", "1h30m"]
+
+
 def test_the_reference_documents_every_chart_value() -> None:
     documented = set(re.findall(r"`([\w.]+)`", (ROOT / "docs/reference/kubernetes.md").read_text()))
     missing = []
