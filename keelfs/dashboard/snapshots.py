@@ -16,7 +16,6 @@ from keelfs.client.snapshots import SnapshotDetails, Snapshots
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.admin_client import AdminClient
 
-_COUNTS: Final = 20  # see COUNTS in keelfs/client/snapshots.py
 _DIFF_READS: Final = 200
 
 
@@ -62,9 +61,7 @@ class AdminDirectory:
 
 def list_snapshots(client: AdminClient, volume: str, path: bytes) -> SnapshotList:
     directory = AdminDirectory(client, volume, path)
-    return SnapshotList(
-        directory.run(lambda snapshots: snapshots.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue
-    )
+    return SnapshotList(directory.run(Snapshots.all), directory.run(Snapshots.schedule), directory.overdue)
 
 
 def diff_snapshots(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.DiffEntry]:
