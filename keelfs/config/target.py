@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import stat
 from collections.abc import Iterator
 from dataclasses import replace
@@ -147,6 +148,13 @@ def names_volume(target: str) -> bool:
     return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
 
 
+def path_if_on_mount(target: str) -> str:
+    """In a working directory on a mount, read a name without a port as a path: it may be a removed file, not a host."""
+    if not target or is_path(target) or re.search(r":[0-9]+(,|$)", target) or mount_of(Path(target)) is None:
+        return target
+    return os.path.join(os.curdir, target)
+
+
 def below(target: str, relative: str | bytes) -> str:
     """Append a relative path to a URL or a path, so that the result is a target too."""
     return os.path.join(target, escaped_path(os.fsencode(relative)) if target.startswith(SCHEME) else os.fsdecode(relative))
@@ -163,10 +171,11 @@ def settings_for(target: str) -> Settings:
     if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
         reason = "the mount does not run this command for its users, and you have no certificate of your own"
         raise ClientError(f"{reason}; ask an administrator, or give --tls-cert and --tls-key", exit_code=ExitCode.DENIED)
-    return _settings_at(mount)
+    return settings_at(mount)
 
 
-def _settings_at(mount: MountTableEntry) -> Settings:
+def settings_at(mount: MountTableEntry) -> Settings:
+    """Return the settings, with the credentials of the mount if they have none and this user has mounted it."""
     site = settings()
     if (tls_files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and tls_files.cert:
         return site
@@ -187,7 +196,7 @@ def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     """
     if not has_host_ids() or _is_forbidden(config_file() or ""):
         return False
-    site = _settings_at(mount)
+    site = settings_at(mount)
     if takes_token and site.has_token():
         return not _is_forbidden(site.token_file or "")
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:

@@ -107,6 +107,11 @@ class Change:
         user = "unknown" if self.uid is None else USERS.name(self.uid)
         return user, self.machine or (self.identity and f"as {self.identity}")
 
+    @property
+    def where(self) -> tuple[bytes | None, bytes | None]:
+        """The path and the new path, for people. A restore has only its destination: the name in the trash is internal."""
+        return (self.new_path, None) if self.action == "restore" and self.new_path else (self.path, self.new_path)
+
     def as_json(self) -> dict[str, Any]:
         """Return the change in the stable schema of docs/reference/changelog.md. `os.fsencode` restores a path's bytes."""
         return {

@@ -28,7 +28,7 @@ from keelfs.config.target import (
     keelfs_mounts,
     mount_of,
     server_admin_addresses,
-    settings_for,
+    settings_at,
 )
 
 LOCK: Final = Path("state/keelfs.lock")  # in a data directory
@@ -92,7 +92,7 @@ def scope_of(target: str, admin_at: str) -> DoctorScope:
         return DoctorScope(remote=_by_url(f"{SCHEME}{target}", admin_at, settings()))
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
-        remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
+        remote = _by_url(mount.source, admin_at, settings_at(mount))
         data_dirs = _servers_of(remote)
         remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
         return replace(_scope([mount], data_dirs, remote), wants_mount=False)

@@ -24,7 +24,7 @@ from keelfs.base.printable import plain
 from keelfs.base.wording import size_text, time_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
-from keelfs.config.target import names_volume, server_admin_addresses
+from keelfs.config.target import names_volume, path_if_on_mount, server_admin_addresses
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
 from keelfs.rpc.changes import BEGINNING, Change, Changes, Refusal, WatchRefused, patiently, period_ns, target_url
@@ -43,11 +43,12 @@ def format_change(change: Change) -> str:
     """Format a change as a line for people. Names with control characters are escaped, to protect the terminal."""
     user, machine = (plain(text) or "-" for text in change.who)
     parts = [f"{time_text(change.time_ns)[:19]} UTC", f"{user:<8}", f"{machine:<8}", f"{plain(change.action):<10}"]
-    if change.path is None and change.new_path is None:
+    path, new_path = change.where
+    if path is None and new_path is None:
         parts.append(f"{change.volume}:inode {change.ino}" if change.ino else change.volume)
     else:
-        paths = [_path_text(change.volume, path) if path else "?" for path in (change.path, change.new_path)]
-        parts.append(" -> ".join(paths) if change.new_path or change.op == "rename" else paths[0])
+        paths = [_path_text(change.volume, each) if each else "?" for each in (path, new_path)]
+        parts.append(" -> ".join(paths) if new_path or (change.op == "rename" and not change.new_path) else paths[0])
     parts += [f"{key}={plain(str(change.details[key]))}" for key in _TOLD_DETAILS if key in change.details]
     if "later_path" in change.details:
         parts.append(f"later at {plain(change.details['later_path'])}")
@@ -134,6 +135,7 @@ def watch(
 ) -> None:
     """Show who changes which path, as it happens or from the changelog. Ctrl-C stops it."""
     history = history or bool(since or until)
+    target = target if only_range else path_if_on_mount(target)
     if only_range and (after or history or everything or user):
         raise ClientError("--range shows no changes; leave out the options that select them", exit_code=ExitCode.USAGE)
     if cross and (after or only_range or not names_volume(target)):

@@ -405,3 +405,14 @@ def test_doctor_never_tells_a_user_who_cannot_mount_that_there_are_no_problems(h
         for target, finding in (((), r"problem +fuse "), ((cluster.data(),), r"warning +fuse ")):
             words = [*without_fuse, sys.executable, "-m", "keelfs", "doctor", *target, *LONG_TIMEOUT]
             assert re.search(finding, report_of(subprocess.run(words, capture_output=True, text=True, check=False)))
+
+
+@pytest.mark.full
+@pytest.mark.needs("other-users", "fuse")
+def test_doctor_examines_a_mount_that_a_user_without_credentials_names(home):
+    with Cluster(home) as cluster:
+        cluster.start()
+        cluster.mount("mnt")
+        report = Report(keelfs_as(ALICE, "doctor", cluster.mountpoint, "--json", *LONG_TIMEOUT, check=False))
+        assert "answers" in report.text_of("alive", "ok"), report
+        assert "lacks the mount's credentials" in report.text_of("health", "skipped"), report

@@ -7,6 +7,7 @@ import os
 import re
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -76,6 +77,19 @@ def test_a_colleague_sees_who_wrote_replaced_removed_and_restored_a_file(team: P
     team.chmod(0o711)
     for path in (team, file, team / "cnofig"):
         assert "config" not in keelfs_as(CAROL, "watch", "--history", path, check=False).stdout
+
+
+def test_the_bare_name_of_a_removed_file_is_a_path_and_its_restore_shows_only_that(team: Path) -> None:
+    def watch(name: str) -> subprocess.CompletedProcess[str]:
+        words = [sys.executable, "-m", "keelfs", "watch", "--history", name]
+        return subprocess.run(words, cwd=team, capture_output=True, text=True, check=False)
+
+    shell(ALICE, team, "touch 'old notes'; rm 'old notes'")
+    path = f"{VOLUME}:/{team.name}/old notes"
+    assert re.split(r"  +", watch("old notes").stdout.splitlines()[-1])[3:] == ["remove", path]
+    assert "does not exist" in watch("odd notes").stderr
+    keelfs_as(ALICE, "trash", "restore", team, "old notes")
+    assert re.split(r"  +", watch("old notes").stdout.splitlines()[-1])[3:] == ["restore", path]
 
 
 def test_the_users_guide_shows_who_changed_a_file(team: Path) -> None:

@@ -84,3 +84,11 @@ def test_nothing_differs_from_a_snapshot_that_has_just_been_restored(cluster, ad
     as_alice(cluster, "data", "echo again > 77")
     text = admin.get(f"/snapshots?volume={VOLUME}&path=data&old=v1").text
     assert (text.count("modified"), "77" in text) == (1, True), text
+
+
+def test_the_changelog_shows_a_restore_with_its_path_alone(cluster, admin):
+    top = as_alice(cluster, "logged", "touch notes; rm notes")
+    cluster.keelfs("trash", "restore", top, "notes")
+    for query in ("path=logged&search=restore", "search=restore"):
+        text = admin.get(f"/changelog?{query}").text
+        assert ("/logged/notes restore" in text, "to /logged" in text) == (True, False), text
