@@ -6,11 +6,12 @@ import errno
 import random
 import stat
 
+import grpc
 import pytest
 
 from keelfs.core import reads
 from keelfs.metaserver.activity import claims
-from keelfs.metaserver.admin.trash import listing, prechecks, restoring
+from keelfs.metaserver.admin.trash import listing, prechecks, restoring, selecting
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -59,6 +60,13 @@ class Scene:
         for path in sorted((path for path in self.live() if (path + b"/").startswith(top + b"/")), reverse=True):
             request = {"unlink": pb.Unlink(**self.place(path))} if is_file(path) else {"rmdir": pb.RmDir(**self.place(path))}
             ino_of(await self.peer.change(**request))
+
+    async def make_chain(self, name, depth):
+        """Make directories inside each other. Returns their numbers, after that of the root."""
+        chain = [self.peer.root]
+        for _ in range(depth):
+            chain.append(ino_of(await self.peer.change(mkdir=pb.MkDir(parent=chain[-1], name=name, mode=0o755))))
+        return chain
 
     def restore(self, *paths, **request):
         return self.stub.RestoreRemoved(admin_pb2.RestoreRemovedRequest(volume="vol", paths=paths, **request))
@@ -160,3 +168,63 @@ async def test_the_directory_of_a_claim_is_not_merged(tmp_path):
         ino_of(await scene.peer.change(setxattr=pb.SetXattr(ino=scene.live()[b"a"], name=claims.MARK, value=b"pvc-2")))
         assert [(await scene.restore(path)).failure.errno for path in (b"a", b"a/f", b"")] == [errno.EEXIST] * 3
         assert list(scene.live()) == [b"a"]
+
+
+async def test_a_page_ends_deep_inside_a_removed_tree(tmp_path):
+    """Regression: one reply had everything below the twentieth level."""
+    async with scene_in(tmp_path) as scene:
+        await scene.make_chain(b"d", 30)
+        before = scene.live()
+        await scene.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"d"))
+        page = await scene.stub.RecentTrash(admin_pb2.RecentTrashRequest(volume="vol", search=b"d/" * 22, limit=2))
+        assert len(page.entries) == 2
+        assert await scene.removed(limit=2) == {ino: path for path, ino in before.items()}
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+async def test_a_listing_builds_no_paths_that_are_too_long_to_name(tmp_path, at_once):
+    """Regression: the leader's memory grew with the square of a tree's depth."""
+    async with scene_in(tmp_path) as scene:
+        chain = await scene.make_chain(name := b"d" * 255, 20)
+        before = scene.live()
+        if at_once:
+            await scene.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=name))
+        for parent in () if at_once else reversed(chain[:-1]):
+            ino_of(await scene.peer.change(rmdir=pb.RmDir(parent=parent, name=name)))
+        assert max(map(len, (await scene.removed()).values())) == 17 * 256 - 1
+        await scene.restore(name)
+        assert scene.live() == before
+
+
+async def test_the_paths_that_a_search_remembers_end_its_page(tmp_path, monkeypatch):
+    monkeypatch.setattr(listing, "DIRECTORY_BYTES_MAX", 1)
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/f1", b"a/f2")
+        await scene.rm_r(b"a")
+        assert (await scene.stub.RecentTrash(admin_pb2.RecentTrashRequest(volume="vol", search=b"other"))).next
+        assert sorted((await scene.removed()).values()) == [b"a", b"a/f1", b"a/f2"]
+
+
+async def test_a_restore_that_has_too_much_to_choose_from_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(selecting, "ENTRIES_MAX", 2)
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/f", b"b", b"b/f")
+        for path in (b"a", b"b"):
+            await scene.rm_r(path)
+        with pytest.raises(grpc.aio.AioRpcError, match="name subdirectories"):
+            await scene.restore(b"")
+        assert (scene.live(), (await scene.restore(b"a")).restored) == ({}, 2)
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+async def test_a_file_in_a_tree_whose_directory_is_gone_is_restored_by_its_listed_path(tmp_path, at_once):
+    """Regression: it was listed as ?/f, which a restore did not find."""
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/b", b"a/b/c", b"a/b/c/f")
+        await (scene.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"a/b")) if at_once else scene.rm_r(b"a/b"))
+        await scene.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"a", skip_trash=True))
+        assert sorted((await scene.removed()).values()) == [b"?/b", b"?/b/c", b"?/b/c/f"]
+        page = await scene.stub.RecentTrash(admin_pb2.RecentTrashRequest(volume="vol", search=b"b"))
+        assert [entry.has_place for entry in page.entries] == [False] * 3
+        await scene.restore(b"?/b/c/f", to=b"")
+        assert list(scene.live()) == [b"f"]
