@@ -269,8 +269,8 @@ class LastPages:
         if began.may_lower:
             await self._drop_beyond(ino, file, began.size)  # this wakes the readers that wait for pages
         woken_s = max(woken_s, *file.threads.values(), 0.0)
-        for pid, answered_s in began.threads.items() if has_met_read else ():
-            await wait_until_has_run(pid, max(answered_s, woken_s) + DEFER_S)
+        for pid, answered_s in began.threads.items():  # even without a READ, it may be preempted after it has set the size
+            await wait_until_has_run(pid, max(answered_s, woken_s) + DEFER_S if has_met_read else answered_s + UNSEEN_READER_S)
         if began.may_lower:
             for pid in list(file.threads):
                 await wait_until_has_run(pid, woken_s + DEFER_S)

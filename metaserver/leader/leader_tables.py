@@ -42,10 +42,9 @@ class LeaderTables(SessionTables):
         if stream.ending is not None or (stream.guard is not None and stream.guard.grant.mode is Mode.READ_ONLY):
             return  # such a client must neither take the cache from others, nor delay them
         self.followers.take(stream, report)
-        for ino, writing in self.writers.take(stream, report):
-            for session in self.open_files.sessions_of(ino):
-                if session != stream.session and formats.has_0_6(self._txn):
-                    self._notify(session, Notification(file_changing=meta_pb2.FileChanging(ino=ino, writing=writing)))
+        for session, ino, writing in self.writers.take(stream, report):
+            if formats.has_0_6(self._txn):
+                self._notify(session, Notification(file_changing=meta_pb2.FileChanging(ino=ino, writing=writing)))
 
     def writing_of(self, stream: Stream, ino: int) -> meta_pb2.Writing.ValueType:
         """Return how the other sessions are writing a file."""

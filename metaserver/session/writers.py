@@ -6,6 +6,8 @@ a client cannot affect files that it has no access to. It may arrive before the 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
@@ -32,8 +34,8 @@ class Writers:
                     break
         return found
 
-    def take(self, stream: Stream, report: meta_pb2.Writers) -> list[tuple[int, Writing.ValueType]]:
-        """Record a report. Returns the files that have begun to change in a new way."""
+    def take(self, stream: Stream, report: meta_pb2.Writers) -> list[tuple[int, int, Writing.ValueType]]:
+        """Record a report. Returns the other sessions for which a file has begun to change in a new way, with both."""
         inodes, begun = self._by_stream.setdefault(stream, set()), []
         for ino in inodes.intersection(report.ended):
             inodes.remove(ino)
@@ -41,11 +43,22 @@ class Writers:
         for writing, reported in ((WRITING_IN_PLACE, report.in_place), (WRITING_APPENDS, report.appending)):
             for ino in reported:
                 if ino in inodes or len(inodes) < HELD_MAX:
-                    if self._open_files.is_open(stream.session, ino) and writing > self.of(ino, besides=0):
-                        begun.append((ino, writing))
+                    begun += [(session, ino, writing) for session in self._unaware(stream.session, ino, writing)]
                     inodes.add(ino)
                     self._by_inode.setdefault(ino, {})[stream] = writing
         return begun
+
+    def _unaware(self, writer: int, ino: int, writing: Writing.ValueType) -> Iterable[int]:
+        """Return the other sessions that know of no other writer of this kind. A lone writer does not."""
+        is_open, known = self._open_files.is_open, set[int]()
+        for stream, reported in self._by_inode.get(ino, {}).items():
+            if reported >= writing and is_open(stream.session, ino):
+                known.add(stream.session)
+                if len(known) > 1:
+                    return ()
+        if not is_open(writer, ino) or writer in known:
+            return ()
+        return known or [session for session in self._open_files.sessions_of(ino) if session != writer]
 
     def drop_stream(self, stream: Stream) -> None:
         for ino in self._by_stream.pop(stream, ()):

@@ -114,11 +114,11 @@ class Attributes:
         answer: Attr | Awaitable[Attr]
         attr = self._attrs.get(ino)
         if attr is None or self._cache.always_asks:
-            request = self.ask_server(ino, may_read=_may_read(fh))
+            request = self.ask_server(ino, fh)
             answer = self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
         else:
             file = self._files.get(ino)
-            answer = attr if file is None else file.shown(attr, may_read=_may_read(fh))
+            answer = attr if file is None else file.shown(attr, may_read=_may_read(fh), may_seek=_may_seek(fh))
         handle = None if fh is None else self._cache.handles.files.get(fh)
         if handle is None or not handle.writable:
             return answer
@@ -145,7 +145,7 @@ class Attributes:
         finally:
             answer.cancel()
 
-    async def ask_server(self, ino: int, *, may_read: bool = True) -> Attr:
+    async def ask_server(self, ino: int, fh: int | None = None) -> Attr:
         """Fetch the attributes from the server, even if they are cached."""
         tick = self._attrs.tick
         try:
@@ -155,7 +155,7 @@ class Attributes:
             if error.errno != errno.ENOENT:
                 raise
             return self._removed(ino, error)
-        return await self._cache.shown(self._cache.learn(response.attr, tick), may_read=may_read)
+        return await self._cache.shown(self._cache.learn(response.attr, tick), may_read=_may_read(fh), may_seek=_may_seek(fh))
 
     def _removed(self, ino: int, error: FsError) -> Attr:
         """Return the attributes of a removed directory, for programs that have it open or as their working directory.
@@ -534,3 +534,8 @@ async def _with_size_raised(answer: Attr | Awaitable[Attr], file: OpenFile, in_k
 
 def _may_read(fh: int | None) -> bool:
     return fh is None or fh & os.O_ACCMODE != os.O_WRONLY
+
+
+def _may_seek(fh: int | None) -> bool:
+    """Whether a write may rely on the size in the answer."""
+    return bool(fh and fh & os.O_ACCMODE)

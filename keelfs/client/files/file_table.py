@@ -270,7 +270,7 @@ class FileTable:
         await self.current(file.ino, 0)
         await file.resolve_size()
         if file.uncached_readers and (in_kernel := self._cache.kernel_file(file)) is not None:
-            await in_kernel.raise_for_reader(lambda: file.size, may_cache_appends=file.may_cache_appends)
+            await in_kernel.raise_for_reader(lambda: file.size, may_cache_appends=file.may_cache_appends and file.is_followed)
 
     # closing
 

@@ -153,7 +153,7 @@ class KernelFile:
         """
         return barrier is None and not self.kernel.has_unread_requests()
 
-    async def raise_for_reader(self, size: Callable[[], int], *, may_cache_appends: bool) -> None:
+    async def raise_for_reader(self, size: Callable[[], int], *, may_cache_appends: bool, may_seek: bool = False) -> None:
         """Raise the kernel's size to `size()`, before an answer has that size. Unlike the answer, this clears no page.
 
         No cached append may be running. It copies its data into the pages at the old size, and the mount drops them only when
@@ -167,13 +167,14 @@ class KernelFile:
             if new_size:
                 self._store(new_size)
             return
-        if not await self._wait_for_append(self.kernel.start_barrier(self.ino)):
-            return  # the caller itself has the lock, so its answer may have the size
-        while await self.kernel.reset_size(self.ino) and self.kernel.is_behind(self.ino, min(new_size, size())):
-            await self._size_to_store(size)  # an earlier answer has capped the reset's size
-        if not self.kernel.can_reset(self.ino):
-            await self._raise_between_appends(await self._size_to_store(size))
-        self.kernel.void_answers(self.ino)  # the next append may have begun
+        if await self._wait_for_append(self.kernel.start_barrier(self.ino)):
+            while await self.kernel.reset_size(self.ino) and self.kernel.is_behind(self.ino, min(new_size, size())):
+                await self._size_to_store(size)  # an earlier answer has capped the reset's size
+            if not self.kernel.can_reset(self.ino):
+                await self._raise_between_appends(await self._size_to_store(size))
+        elif may_seek:
+            return  # the caller itself may have the lock, and then needs the size in its answer
+        self.kernel.void_answers(self.ino)
 
     async def _raise_between_appends(self, size: int) -> None:
         """An append can still begin just before the notification. It must then find no page to copy its data into."""

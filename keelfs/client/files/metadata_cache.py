@@ -205,10 +205,10 @@ class MetadataCache:
         file = self.files.get(attr.ino)
         return attr if file is None else file.local(attr)
 
-    async def shown(self, attr: Attr, *, may_read: bool = True) -> Attr:
+    async def shown(self, attr: Attr, *, may_read: bool = True, may_seek: bool = False) -> Attr:
         """Return the attributes for a program (OpenFile.shown)."""
         file = self.files.get(attr.ino)
-        return attr if file is None else await result_of(file.shown(attr, may_read=may_read))
+        return attr if file is None else await result_of(file.shown(attr, may_read=may_read, may_seek=may_seek))
 
     def committed(self, attr: Attr, moved: bool = False) -> None:
         """Cache the attributes that a commit of this mount has returned. See DataPath.on_commit for `moved`.

@@ -136,9 +136,9 @@ class OpenFile:
 
     @property
     def may_cache_appends(self) -> bool:
-        """Beside other mounts' appends, any cached writer counts. Its first WRITE shows an O_APPEND from fcntl(2) too late."""
+        """In a changing file, any cached writer counts. Its first WRITE shows an O_APPEND from fcntl(2) too late."""
         has_done_so = self.in_kernel is not None and self.in_kernel.caches_appends
-        return self.cached_writers > 0 and (has_done_so or self.has_other_appenders)
+        return self.cached_writers > 0 and (has_done_so or self.has_other_appenders or self.is_followed)
 
     @property
     def has_page_readers(self) -> bool:
@@ -168,21 +168,23 @@ class OpenFile:
             if self.in_kernel is not None:
                 self.in_kernel.note_size(self.size)
 
-    def shown(self, attr: Attr, *, may_read: bool = True) -> Attr | Awaitable[Attr]:
+    def shown(self, attr: Attr, *, may_read: bool = True, may_seek: bool = False) -> Attr | Awaitable[Attr]:
         """Return the attributes for a program: like `local`, but ask the service first if the size is in doubt.
 
-        `may_read` is false for a change, or a handle that cannot read.
+        `may_read` is false for a change, or a handle that cannot read. `may_seek` is for a handle that can write.
         """
         if self.is_size_in_doubt or self._needs_raising(attr, may_read=may_read):
-            return self._show_later(attr, may_read=may_read)
+            return self._show_later(attr, may_read=may_read, may_seek=may_seek)
         return self.local(attr)
 
-    async def _show_later(self, attr: Attr, *, may_read: bool) -> Attr:
+    async def _show_later(self, attr: Attr, *, may_read: bool, may_seek: bool) -> Attr:
         await self.resolve_size()
         needs_raising = self._needs_raising(attr, may_read=may_read)
         shown = self.local(attr)
         if needs_raising and self.in_kernel is not None:
-            await self.in_kernel.raise_for_reader(lambda: self.size, may_cache_appends=self.may_cache_appends)
+            await self.in_kernel.raise_for_reader(
+                lambda: self.size, may_cache_appends=self.may_cache_appends, may_seek=may_seek
+            )
         return shown
 
     def _needs_raising(self, attr: Attr, *, may_read: bool = True) -> bool:

@@ -30,13 +30,20 @@ def opened_by(*sessions: int) -> OpenFiles:
 
 def test_an_appender_outranks_a_writer_in_place_until_it_ends() -> None:
     table, first, second = Writers(opened_by(1, 2)), stream_of(1), stream_of(2)
-    assert table.take(first, pb.Writers(in_place=[INO])) == [(INO, pb.WRITING_IN_PLACE)]
-    assert table.take(second, pb.Writers(appending=[INO])) == [(INO, pb.WRITING_APPENDS)]
+    assert table.take(first, pb.Writers(in_place=[INO])) == [(2, INO, pb.WRITING_IN_PLACE)]
+    assert table.take(second, pb.Writers(appending=[INO])) == [(1, INO, pb.WRITING_APPENDS)]
     assert [table.of(INO, besides=session) for session in (READER, 2)] == [pb.WRITING_APPENDS, pb.WRITING_IN_PLACE]
     table.take(second, pb.Writers(ended=[INO]))
     assert table.of(INO, besides=READER) == pb.WRITING_IN_PLACE
     table.drop_stream(first)
     assert not table
+
+
+def test_the_first_appender_hears_of_the_second() -> None:
+    """Regression: it went on as if it were alone."""
+    table = Writers(opened_by(1, 2, 3))
+    told = [{told for told, *_ in table.take(stream_of(session), pb.Writers(appending=[INO]))} for session in (1, 2, 3)]
+    assert told == [{2, 3}, {1}, set()]
 
 
 def test_a_report_counts_only_while_its_session_has_the_file_open() -> None:

@@ -62,3 +62,16 @@ async def test_a_size_is_no_longer_awaited_once_the_file_has_shrunk() -> None:
     kernel = MagicMock(dropped=lambda ino: None, wait_for_size=wait_for_size, may_raise=lambda ino, size: len(asked) == 2)
     await KernelFile(kernel, INO).raise_for_reader(lambda: sizes[-1], may_cache_appends=False)
     assert asked == [70_000, 3000]
+
+
+@pytest.mark.parametrize("may_seek", [False, True])
+async def test_only_a_seek_gets_a_larger_size_from_its_answer_while_the_inode_is_locked(may_seek: bool) -> None:
+    """The thread that takes such a size clears the rest of the last page, perhaps only after the file has grown again."""
+    kernel = MagicMock(dropped=lambda ino: None, start_barrier=lambda ino: asyncio.Future())
+    await KernelFile(kernel, INO).raise_for_reader(lambda: 700, may_cache_appends=True, may_seek=may_seek)
+    assert (kernel.void_answers.called, kernel.raise_size.called) == (not may_seek, False)
+
+
+def test_any_cached_writer_of_a_followed_file_may_append() -> None:
+    """Regression: the size was raised during the first append after F_SETFL, which readers then saw at the old end."""
+    assert OpenFile(INO, MagicMock(), MagicMock(), 0, cached_writers=1, is_followed=True).may_cache_appends

@@ -185,6 +185,17 @@ async def test_an_unseen_reader_gets_its_time_after_the_drop(world: World, monke
     assert monotonic() >= dropped_s + last_pages.UNSEEN_READER_S
 
 
+async def test_a_larger_size_waits_for_a_thread_that_has_met_no_read(world: World) -> None:
+    """It may have set the size, and be about to clear the page."""
+    world.dropped.set_result(None)
+    await world.pages.wait_for_size(INO, 2 * SIZE)
+    world.waiting_threads.add(READER)
+    world.pages.note_attributes(INO, 2 * SIZE, READER)
+    raising = await world.blocked_size(3 * SIZE)
+    world.waiting_threads.clear()
+    await until(raising.done)
+
+
 async def test_a_write_proves_that_a_truncations_thread_has_cleared_its_page(world: World) -> None:
     """Regression: the write waited for a READ of that page, which waited for the end of the write."""
     world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
