@@ -162,16 +162,16 @@ class KernelFile:
         """
         if not await _completes(self.kernel.dropped(self.ino), _DROP_S):
             return  # the driver makes the kernel ignore the answer
-        new_size = await self._size_to_store(size)
+        new_size = await self.size_to_store(size)
         if not may_cache_appends:
             if new_size:
                 self._store(new_size)
             return
         if await self._wait_for_append(self.kernel.start_barrier(self.ino)):
             while await self.kernel.reset_size(self.ino) and self.kernel.is_behind(self.ino, min(new_size, size())):
-                await self._size_to_store(size)  # an earlier answer has capped the reset's size
+                await self.size_to_store(size)  # an earlier answer has capped the reset's size
             if not self.kernel.can_reset(self.ino):
-                await self._raise_between_appends(await self._size_to_store(size))
+                await self._raise_between_appends(await self.size_to_store(size))
         elif may_seek:
             return  # the caller itself may have the lock, and then needs the size in its answer
         self.kernel.void_answers(self.ino)
@@ -195,11 +195,11 @@ class KernelFile:
         if self.caches_appends or size() <= max(self.floor, self.raised):  # a larger size could expose a running append
             return
         if await _completes(self.kernel.dropped(self.ino), _DROP_S):
-            self.raised = await self._size_to_store(size)
+            self.raised = await self.size_to_store(size)
             if self.raised:
                 self._store(self.raised)
 
-    async def _size_to_store(self, size: Callable[[], int]) -> int:
+    async def size_to_store(self, size: Callable[[], int]) -> int:
         """Wait until the kernel may get the file's present size. Returns that, or less if the file has shrunk meanwhile."""
         wanted = size()
         while not self.kernel.may_raise(self.ino, wanted := min(wanted, size())):

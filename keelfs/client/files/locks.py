@@ -282,8 +282,8 @@ class Locks:
         with contextlib.suppress(FsError):  # the file's writes will fail too
             await file.resolve_size()
         is_lowered = await in_kernel.lower_size(file.size)
-        await in_kernel.kernel.wait_for_size(file.ino, size := file.size)
-        in_kernel.raise_size(min(size, file.size), has_writers=True, has_queued_writes=file.queued_writes > 0)
+        size = await in_kernel.size_to_store(lambda: file.size)
+        in_kernel.raise_size(size, has_writers=True, has_queued_writes=file.queued_writes > 0)
         return is_lowered
 
     async def _wait_for_kernel(self, kernel: KernelCache, ino: int) -> None:

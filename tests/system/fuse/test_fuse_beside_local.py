@@ -771,7 +771,8 @@ def program_cases() -> Iterator[Any]:
     """Yield each program with each driver. `make test` has the cheap ones, with the default driver."""
     for name, kind in itertools.product(programs.SCRIPTS, ("kernel", "pyfuse3")):
         is_quick = kind == "kernel" and name in ("xz", "cp", "dd", "tar", "numpy")
-        yield pytest.param(name, kind, marks=() if is_quick else pytest.mark.full)
+        if (name, kind) != ("numpy-appending", "pyfuse3"):  # that driver cannot map an appender (docs/reference/filesystem.md)
+            yield pytest.param(name, kind, marks=() if is_quick else pytest.mark.full)
 
 
 @pytest.mark.parametrize(("name", "kind"), list(program_cases()))

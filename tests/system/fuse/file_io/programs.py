@@ -113,14 +113,23 @@ longer = numpy.memmap("array", "int32", "r+", offset=4004, shape=(400, 1000))
 longer[250:350] += 3
 private = numpy.memmap("array", "int32", "c")
 private[:] = -1
+numpy.save("copy.npy", array)
+numpy.load("copy.npy", mmap_mode="r+")[5] = 8
+END
+        """,
+    ),
+    "numpy-appending": (
+        ["fuse-direct-mmap"],
+        """
+        "$PYTHON" - <<'END'
+import numpy
+numpy.arange(3000).tofile("array")
 with open("array", "a+b") as file:
     numpy.arange(999).tofile(file)
     file.flush()
     appending = numpy.memmap(file, "uint8", "r+")
     appending[5000:6000] = 9
     appending.flush()
-numpy.save("copy.npy", array)
-numpy.load("copy.npy", mmap_mode="r+")[5] = 8
 END
         """,
     ),

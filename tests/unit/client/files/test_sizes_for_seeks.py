@@ -11,6 +11,7 @@ import pytest
 from keelfs.base.tasks import result_of
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.kernel_file import KernelFile
+from keelfs.client.files.locks import Locks
 from keelfs.client.files.open_files import Handle, OpenFile
 
 INO = 7
@@ -75,3 +76,13 @@ async def test_only_a_seek_gets_a_larger_size_from_its_answer_while_the_inode_is
 def test_any_cached_writer_of_a_followed_file_may_append() -> None:
     """Regression: the size was raised during the first append after F_SETFL, which readers then saw at the old end."""
     assert OpenFile(INO, MagicMock(), MagicMock(), 0, cached_writers=1, is_followed=True).may_cache_appends
+
+
+async def test_a_lock_raises_the_size_after_all_reasons_to_wait() -> None:
+    """Regression: after the first of two, the size stayed too small, and so did the position of the next append."""
+    reasons = ["a thread may clear the page", "the padding is cached"]
+    kernel = MagicMock(may_raise=lambda ino, size: not reasons, start_barrier=lambda ino: None)
+    kernel.wait_for_size = AsyncMock(side_effect=lambda ino, size: reasons.pop())
+    locks = MagicMock(_cache=MagicMock(kernel_file=lambda file: KernelFile(kernel, INO)))
+    await Locks._correct_size(locks, MagicMock(size=700, queued_writes=0, resolve_size=AsyncMock()))
+    kernel.raise_size.assert_called_once_with(INO, 700)
