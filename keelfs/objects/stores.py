@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from contextlib import closing
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
 from keelfs.objects.object_store import StoreUrlError
-from keelfs.objects.store_urls import directory_of, url_of
+from keelfs.objects.store_urls import directory_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,7 +30,7 @@ def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore
         schemes = ", ".join(f"{kind}://" for kind in ("file", *CLOUDS))
         hint = f"this one starts with {parts.scheme or 'nothing'}"
         if url and not parts.scheme:
-            hint = f"for the directory {url}, write {url_of(os.path.abspath(os.path.expanduser(url)))}"
+            hint = f"for the directory {url}, write file://{quote(os.path.abspath(os.path.expanduser(url)))}"
         raise StoreUrlError(f"a store's URL starts with one of {schemes}; {hint}")
     if parts.netloc or parts.query or not parts.path.startswith("/"):
         raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")

@@ -80,7 +80,7 @@ def test_a_grant_maps_the_user_and_allows_quotas_only_below_its_directory(cluste
         assert volume.stat("d/file")[4:7] == (7, 8, 3)
         volume.set_quota("d", inodes=5)
         refused = (lambda: volume.set_quota("/", inodes=5), lambda: volume.listdir("private"), lambda: volume.stat("private/x"))
-        assert [errno_of(call) for call in (*refused, volume.watch)] == [errno.EACCES] * 4
+        assert [errno_of(call) for call in (*refused, lambda: volume.watch("private"))] == [errno.EACCES] * 4
         cluster.keelfs("grant", "revoke", team.name, team.url)
         wait_for(lambda: errno_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
 

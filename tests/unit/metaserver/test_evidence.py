@@ -77,7 +77,7 @@ async def test_a_full_or_unmounted_store_is_reported_until_it_recovers(tmp_path:
         await make_owned_volume(site, objects := tmp_path / "objects")
         with monkeypatch.context() as patch:
             usage = shutil.disk_usage(objects)
-            patch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=0) if path == str(objects) else usage)
+            patch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=0) if Path(path) == objects else usage)
             await await_verdict(site, "the store of volume vol fails: it is full")
         await await_verdict(site, "the store of", present=False)
         objects.rename(tmp_path / "unmounted")
