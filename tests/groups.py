@@ -28,6 +28,7 @@ SHARED: Final = ("kubernetes/", "system/gateway/")
 SPLIT: Final = (
     "pairs/test_stages.py",
     "system/test_docs_examples.py",
+    "system/test_released_docs.py",
     "system/whole/test_system.py",
     "system/jepsen/test_jepsen_defects.py",
     "sim/test_sim_coherence.py",

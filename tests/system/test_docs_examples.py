@@ -24,7 +24,7 @@ from xml.etree import ElementTree
 import pytest
 
 from jepsen.clock import Clock
-from tests.kit.examples.blocks import ROOT, Step, blocks_of, pages_with
+from tests.kit.examples.blocks import ROOT, Block, Step, blocks_of, pages_with
 from tests.kit.examples.reader import REFRESH, follow
 from tests.kit.real import programs
 from tests.kit.real.cluster import SUITE_SETTINGS
@@ -91,7 +91,7 @@ def marks_of(page: str) -> list[pytest.MarkDecorator]:
     "page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console") if page != _POLICIES]
 )
 def test_the_examples_of_each_page_print_the_documented_output(page: str, tmp_path: Path) -> None:
-    follow_page(page, tmp_path, zygote().run_script)
+    follow_page(blocks_of(page), tmp_path, zygote().run_script)
 
 
 @pytest.mark.full
@@ -99,11 +99,15 @@ def test_the_examples_of_each_page_print_the_documented_output(page: str, tmp_pa
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.examples(page=_POLICIES)
 def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Path) -> None:
+    follow_policies(blocks_of(_POLICIES), tmp_path)
+
+
+def follow_policies(blocks: list[Block], tmp_path: Path) -> None:
     """The server, the mount and the commands share a clock, which the guide's notes advance."""
     Clock(clock := tmp_path / "clock")
     with closing(Zygote("jepsen.clock", str(clock), "tests.kit.real.short_minutes")) as shifted:
         functions = shlex.join(["source", str(Path(__file__).with_name("policies_guide.sh")), str(ROOT), str(clock), _S3])
-        follow_page(_POLICIES, tmp_path, shifted.run_script, f"{functions}\n")
+        follow_page(blocks, tmp_path, shifted.run_script, f"{functions}\n")
     outputs = {path.name: path.read_text() for path in (tmp_path / "home/alice/seen").iterdir()}
     assert re.search(r"delayed +by up to 30 days", outputs["wrong-clock-pass"])
     assert outputs["wrong-clock"].split() == ["input.csv", "notes.txt", "output.tmp"]
@@ -127,10 +131,14 @@ def test_the_policies_in_the_guide_clean_up_over_a_simulated_month(tmp_path: Pat
 def test_the_first_guides_work_one_after_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One machine acts as all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
     monkeypatch.delenv(REFRESH, raising=False)
+    follow_first_guides(blocks_of, tmp_path)
+
+
+def follow_first_guides(read: Callable[[str, str], list[Block]], tmp_path: Path) -> None:
     stand_ins = Path(__file__).with_name("hosts_guides.sh")
     source = shlex.join(["source", str(stand_ins), str(Path(sys.executable).with_name("keelfs"))])
     pages = [f"docs/guides/{name}.md" for name in ("three-nodes", "mount-at-boot", "acls", "quotas", "two-sites")]
-    *blocks, last = (block for page in pages for block in blocks_of(page) + blocks_of(page, "hosts"))
+    *blocks, last = (block for page in pages for block in read(page, "") + read(page, "hosts"))
     follow(
         [*blocks, replace(last, steps=(*last.steps, Step("umount /mnt/team")))],
         machine(tmp_path, zygote().run_script, f"{source}\n{_PREPARE}"),
@@ -140,9 +148,11 @@ def test_the_first_guides_work_one_after_another(tmp_path: Path, monkeypatch: py
     assert real_key.read_text() == (tmp_path / "home/alice/recovery.key").read_text()
 
 
-def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = "") -> None:
-    """Run the page's blocks in a shell that `start` starts, after the script `first`."""
-    follow(blocks_of(page), machine(tmp_path, start, _PREPARE + first), _PLACEHOLDERS)
+def follow_page(
+    blocks: list[Block], tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = ""
+) -> None:
+    """Run a page's blocks in a shell that `start` starts, after the script `first`."""
+    follow(blocks, machine(tmp_path, start, _PREPARE + first), _PLACEHOLDERS)
 
 
 def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], prepare: str) -> Callable[[str], str]:

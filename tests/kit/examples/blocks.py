@@ -73,7 +73,12 @@ def pages_with(fence: str) -> list[str]:
 
 def blocks_of(page: str, place: str = "") -> list[Block]:
     """The blocks of a page that run in that place."""
-    text, blocks = (ROOT / page).read_text(), []
+    return blocks_in((ROOT / page).read_text(), page, place)
+
+
+def blocks_in(text: str, page: str, place: str = "") -> list[Block]:
+    """The same for a given text of the page."""
+    blocks = []
     for match in _BLOCK.finditer(text):
         line = text.count("\n", 0, match.end("notes") if match["notes"] else match.start()) + 1
         if match["place"] == place:

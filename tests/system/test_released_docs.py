@@ -1,0 +1,84 @@
+"""Programs that follow the manual of 0.5.0 keep working: its examples run against this code, as in test_docs_examples.py.
+
+Each command must end with the exit code that its page expects. What `keelfs` prints for people may change, so only the output of
+other programs is compared. The blocks that need Kubernetes, Slurm or packages do not run.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.kit.examples.blocks import ROOT, Block, Step, blocks_in
+from tests.kit.examples.comparison import ELISION
+from tests.kit.examples.reader import REFRESH
+from tests.kit.real.releases import FIRST
+from tests.kit.real.zygote import zygote
+from tests.system.test_docs_examples import follow_first_guides, follow_page, follow_policies
+
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse", "history"), pytest.mark.timeout(510)]
+
+POLICIES = "docs/guides/policies.md"
+
+
+class UpgradeStep(NamedTuple):
+    """A break, and the change of the page that follows the changelog's instruction."""
+
+    page: str
+    old: str
+    new: str
+    instruction: str
+
+
+UPGRADE_STEPS: tuple[UpgradeStep, ...] = ()
+
+
+def git(*words: str) -> str:
+    """Return the output, which is empty in a checkout without history."""
+    return subprocess.run(["git", "-C", ROOT, *words], capture_output=True, text=True, check=False).stdout
+
+
+PAGES = [line.partition(":")[2] for line in git("grep", "-l", "^```console$", FIRST, "--", "README.md", "docs").splitlines()]
+
+
+def released_blocks(page: str, place: str = "") -> list[Block]:
+    text = git("show", f"{FIRST}:{page}")
+    for step in UPGRADE_STEPS:
+        if step.page == page:
+            assert step.old in text
+            text = text.replace(step.old, step.new)
+    return [replace(block, steps=tuple(map(without_messages, block.steps))) for block in blocks_in(text, page, place)]
+
+
+def without_messages(step: Step) -> Step:
+    is_for_people = re.search(r"\bkeelfs ", step.command) and "--json" not in step.command
+    return replace(step, shown=(ELISION,), prints="") if is_for_people else step
+
+
+@pytest.fixture(autouse=True)
+def _never_rewrite_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(REFRESH, raising=False)
+
+
+def test_all_pages_are_found_and_each_break_is_in_the_changelog() -> None:
+    assert len(PAGES) == 43
+    changelog = (ROOT / "CHANGELOG.md").read_text().partition("\n## 0.5.0")[0]
+    assert [step for step in UPGRADE_STEPS if step.instruction not in changelog] == []
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page != POLICIES])
+def test_the_examples_of_a_released_page_work(page: str, tmp_path: Path) -> None:
+    follow_page(released_blocks(page), tmp_path, zygote().run_script)
+
+
+def test_the_released_policies_clean_up(tmp_path: Path) -> None:
+    follow_policies(released_blocks(POLICIES), tmp_path)
+
+
+def test_the_first_released_guides_work_one_after_another(tmp_path: Path) -> None:
+    follow_first_guides(released_blocks, tmp_path)
