@@ -1043,16 +1043,20 @@ class MirrorStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ASK_SOURCE_FIELD_NUMBER: _builtins.int
+    ASK_OWNER_INDEX_FIELD_NUMBER: _builtins.int
     ask_source: _builtins.bool
     """Call the source now, and set `source_answer` in the reply. This can take several seconds."""
+    ask_owner_index: _builtins.bool
+    """Set `owner_index` in the reply. A mirror asks the cluster that it follows, and fails with EAGAIN if that does not answer."""
     def __init__(
         self,
         *,
         ask_source: _builtins.bool = ...,
+        ask_owner_index: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ask_source", b"ask_source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ask_owner_index", b"ask_owner_index", "ask_source", b"ask_source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1098,6 +1102,8 @@ class MirrorStatusReply(_message.Message):
     AWAITED_FIELD_NUMBER: _builtins.int
     PENDING_KNOWN_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    OWNER_INDEX_FIELD_NUMBER: _builtins.int
+    DATA_INCOMPLETE_FIELD_NUMBER: _builtins.int
     is_mirror: _builtins.bool
     """Whether this cluster is a mirror."""
     source: _builtins.str
@@ -1158,6 +1164,10 @@ class MirrorStatusReply(_message.Message):
     """Only set if the request has `ask_source`."""
     pending_known: _builtins.bool
     """Whether `pending_bytes` covers all data that the mirror's metadata refers to."""
+    owner_index: _builtins.int
+    """With `ask_owner_index`: an index of the owner that covers all changes that programs had made before the call."""
+    data_incomplete: _builtins.bool
+    """Whether the mirror's store lacks data from before `data_index`, which is lost or archived, or may lose it."""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Each VOLUME or VOLUME/PATH whose data is copied. Empty means all."""
@@ -1211,12 +1221,16 @@ class MirrorStatusReply(_message.Message):
         awaited: _abc.Iterable[Global___AwaitedMirror] | None = ...,
         pending_known: _builtins.bool = ...,
         missing: _abc.Iterable[Global___MissingData] | None = ...,
+        owner_index: _builtins.int | None = ...,
+        data_incomplete: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_owner_index", b"_owner_index", "owner_index", b"owner_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "missing", b"missing", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "pending_known", b"pending_known", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_answer", b"source_answer", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_owner_index", b"_owner_index", "awaited", b"awaited", "data_incomplete", b"data_incomplete", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "missing", b"missing", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "owner_index", b"owner_index", "pending_bytes", b"pending_bytes", "pending_known", b"pending_known", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_answer", b"source_answer", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__owner_index: _TypeAlias = _typing.Literal["owner_index"]  # noqa: Y015
+    _WhichOneofArgType__owner_index: _TypeAlias = _typing.Literal["_owner_index", b"_owner_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__owner_index) -> _WhichOneofReturnType__owner_index | None: ...
 
 Global___MirrorStatusReply: _TypeAlias = MirrorStatusReply  # noqa: Y015
 

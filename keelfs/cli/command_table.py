@@ -159,6 +159,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | GroupEntry]]] = {
         "mirror": GroupEntry("Create and manage mirrors of a cluster."),
         "mirror create": CommandEntry("mirror.create", sets_up=True),
         "mirror status": CommandEntry("mirror.status", _TLS),
+        "mirror wait": CommandEntry("mirror_wait.wait", _TLS),
         "mirror store": CommandEntry("mirror.set_store", _TLS),
         "mirror copy": CommandEntry("mirror.copy", _TLS),
         "mirror list": CommandEntry("mirror.list_", _TLS),

@@ -111,6 +111,7 @@ keelfs backup restore s3://lab-backups --data ./meta --recovery-key lab.key
 keelfs backup delete keel://meta1/main 20261230T234133Z_1
 keelfs mirror create --source keel://meta1 --data ./m1 --name m1 --listen mirror1:7420 --certs ./ca
 keelfs mirror status keel://mirror1
+keelfs mirror wait keel://mirror1 --timeout 10m
 keelfs mirror store s3://mirror-data keel://mirror1
 keelfs mirror copy keel://mirror1 --jobs 32
 keelfs mirror list keel://meta1

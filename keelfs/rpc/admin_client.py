@@ -581,6 +581,13 @@ class AdminClient(FileCalls, AccessCalls, DumpCalls):
         request = changelog_pb2.MirrorStatusRequest(ask_source=True)
         return int(self._call("Mirror.Status", request, timeout_s=_LONG_TIMEOUT_S, reads=True).source_answer)
 
+    def owner_position(self, timeout_s: float) -> int:
+        """Let this mirror find out which index of its source covers all changes so far. Fails with EAGAIN if it cannot."""
+        reply = self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(ask_owner_index=True), timeout_s, reads=True)
+        if not reply.HasField("owner_index"):
+            raise ClientError("the mirror's leader cannot ask its source; upgrade it, and check `keelfs mirror status`")
+        return int(reply.owner_index)
+
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]
 

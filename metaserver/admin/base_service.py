@@ -191,6 +191,13 @@ class AdminPortService:
         path = request.path.strip(b"/")
         return reads.at_path(self._txn, root, path)
 
+    async def _await_grace_periods(self) -> None:
+        """Wait for the mounts that may still reclaim leases. Without a volume, `_collect_journals` does not."""
+        leases = self._leader_state().leases
+        while awaited := leases.any_grace():
+            await leases.await_recalls(awaited)
+            leases = self._leader_state().leases
+
     async def _collect_journals(self, volume: str = "", call: Call | None = None) -> None:
         """Wait until the state includes the changes in the mounts' journals, and everything acknowledged before the call.
 

@@ -118,12 +118,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
     @answering
     async def Sync(self, request: changelog_pb2.SyncRequest, call: Call) -> changelog_pb2.SyncReply:
-        # Without a volume, `_collect_journals` does not wait for grace periods, so wait for them here.
         if not request.volume and call.tenant is None:
-            leases = self._leader_state().leases
-            while awaited := leases.any_grace():
-                await leases.await_recalls(awaited)
-                leases = self._leader_state().leases
+            await self._await_grace_periods()
         await self._collect_journals(request.volume, call)
         # Check the grant before the lookup, so that a tenant without one does not learn whether the volume exists.
         call.tops(request.volume)

@@ -27,7 +27,16 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
-from keelfs.metaserver.mirror import addressee, local_uses, missing_data, new_source, node_grants, promotion, switchover
+from keelfs.metaserver.mirror import (
+    addressee,
+    local_uses,
+    missing_data,
+    new_source,
+    node_grants,
+    owner_index,
+    promotion,
+    switchover,
+)
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -76,12 +85,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             reply = self._status_of_owner(leader_state)
             watch = leader_state.missing if isinstance(leader_state, LeaderState) else None
             reply.missing.extend(await missing_data.statuses(self._txn, watch, shows_names=call.role is Role.ADMIN))
+            if request.ask_owner_index and not reply.replaced_by:
+                await self._await_grace_periods()
+                await self._collect_journals()
+                reply.owner_index = self._resources.position()
             return reply
         reply = leader_state.status(mirror_info)
         reply.epoch, reply.site = succession.epoch(self._txn), mirror_info.site or self._resources.cluster_id()
         reply.only.extend(await leader_state.copying.names(mirror_info))
         if request.ask_source:
             reply.source_answer = await self._ask_source(mirror_info)
+        if request.ask_owner_index:
+            reply.owner_index = await owner_index.ask(self._resources, mirror_info)
         return reply
 
     def _source(self, mirror_info: mirror.Mirror) -> aclosing[OtherCluster]:

@@ -274,6 +274,7 @@ class Copying:
             "store": position.store.url,
             "only_by_inode": position.store.only,
             "data_index": position.store.index if is_complete else 0,
+            "data_incomplete": bool(position.store.incomplete),
             "pending_bytes": pending_bytes,
             "pending_known": is_known,
             "lost_blocks": self._last_report.lost_blocks,

@@ -202,7 +202,7 @@ def test_pods_at_the_mirror_read_the_data_set_while_the_bucket_of_the_source_is_
     east, west = (cloud.cluster.namespace("training") for cloud in (sites.east, sites.west))
     digest = "cat /data/* | md5sum"
     expected = _output(east, f"head -c 20M /dev/urandom > /data/large; {digest}")
-    sites.run("wait_for_copy west")
+    sites.run("at west mirror wait")
     with sites.west.without_store_of(sites.east):
         assert _output(west, digest) == expected  # no mount at the west has ever read the large file
     _output(east, "rm /data/large")
@@ -325,7 +325,7 @@ def _missing_paths(cloud: Cloud) -> list[str]:
 @pytest.mark.examples(page=TWO_SITES)
 def test_a_mirror_that_is_behind_takes_over_all_claims_and_the_lost_site_is_rebuilt(sites: TwoSites) -> None:
     writer, team = _start_writer(sites.west.cluster), _claim_with_own_volume(sites)
-    sites.run("wait_for_copy west")
+    sites.run("at west mirror wait")
     with sites.west.without_store_of(sites.east):
         sites.follow("8.", "Get the missing data")
         assert [Path(path).name for path in _missing_paths(sites.west)] == ["last"]
@@ -381,7 +381,7 @@ def test_both_sites_recover_from_a_rollback_and_a_promotion_can_give_up_the_old_
     _stop_and_check(writer)
 
     team.claim("data")
-    sites.run("wait_for_copy west")
+    sites.run("at west mirror wait")
     with sites.west.without_store_of(sites.east):
         _output(team, "head -c 5M /dev/urandom > /data/lost")
         eventually(lambda: _missing_paths(sites.west), "the file's name at the west")

@@ -344,16 +344,10 @@ def swap_of_a_mirrored_path(stage: Stage) -> list[Path]:
 
 
 def start_mirror(stage: Stage, name: str, *options: object) -> Cluster:
-    """Start a mirror, and wait until it has all metadata."""
+    """Start a mirror, and wait until it has everything."""
     mirror = stage.held.enter_context(stage.cluster.mirror(f"{name}.server", *options))
     mirror.server.start()
-    index = stage.cluster.status()["index_applied"]
-
-    def has_all() -> bool:
-        with mirror.admin() as client:
-            return client.mirror_status().index >= index
-
-    wait_for(has_all, "the mirror to have everything")
+    stage.run("mirror", "wait", mirror.address, "--timeout", "3min")
     return mirror
 
 

@@ -1,7 +1,7 @@
 """Programs that follow the manual of 0.5.0 keep working: its examples run against this code, as in test_docs_examples.py.
 
-Each command must end with the exit code that its page expects. What `keelfs` prints for people may change, so only the output of
-other programs is compared. The blocks that need Kubernetes, Slurm or packages do not run.
+Each command must end with the exit code that its page expects. What `keelfs` prints for people may change, so only the output
+of other programs is compared. The blocks that need Kubernetes, Slurm or packages do not run.
 """
 
 from __future__ import annotations

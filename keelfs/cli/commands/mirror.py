@@ -128,7 +128,7 @@ def _report_renewed(data: Path, node: NodeSettings, renewed: Any) -> None:
 
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
     """Return a mirror's status as JSON (schema in docs/reference/json.md)."""
-    return fields_of(reply, "only_by_inode", "source_answer")
+    return fields_of(reply, "only_by_inode", "source_answer", "owner_index", "data_incomplete")
 
 
 def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:

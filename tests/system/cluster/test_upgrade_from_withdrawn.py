@@ -123,6 +123,15 @@ def inventory(site: Site, key: Path) -> dict[str, object]:
     return kept
 
 
+def without_new_keys(new: object, old: object) -> object:
+    """Reduce an inventory to what 0.4.0 has printed, because the JSON of commands gains keys. Those are in lists."""
+    if isinstance(new, list) and isinstance(old, list) and old and isinstance(old[0], dict):
+        return [{key: row[key] for key in old[0]} for row in new]
+    if isinstance(new, dict) and isinstance(old, dict):
+        return {key: without_new_keys(value, old.get(key)) for key, value in new.items()}
+    return new
+
+
 def bytes_in(directory: Path) -> dict[Path, str]:
     """Return a digest of each file. LMDB's table of readers has no data, and every reader rewrites it."""
     files = [path for path in directory.rglob("*") if path.is_file() and path.name != "lock.mdb"]
@@ -164,9 +173,9 @@ def test_a_cluster_with_a_mirror_and_backups_keeps_everything(home: Path, old: P
             site.install(ROOT)
             site.start_nodes()
         east.await_health()
-        assert inventory(east, key) == before
+        assert without_new_keys(inventory(east, key), before) == before
         await_mirror(east, west)
-        assert inventory(west, key) == before
+        assert without_new_keys(inventory(west, key), before) == before
         for volume, options in (("test", ()), ("secret", ("--key-file", key))):
             east.run("fsck", east.url_of(volume), "--deep", *options)
         east.run("cluster", "verify", east.address)
