@@ -233,7 +233,7 @@ class FileIo:
         """Return whether this is a plain O_RDWR open that needs no further check by the server.
 
         Many programs open files this way and then only read, so it qualifies for a cached open. A direct writer does not,
-        because it must hear of other mounts' appends from the start (`may_be_kernels_truncation`).
+        because it must hear of other mounts' writes from the start (`may_be_kernels_truncation`).
         """
         special = os.O_TRUNC | os.O_APPEND | os.O_DIRECT
         if flags & (os.O_ACCMODE | special) != os.O_RDWR or caller.enforce or self.terms is not None:
@@ -687,10 +687,13 @@ class FileIo:
             return False
         if flags & DIRECT_IO:
             return not in_kernel.is_announced  # unlike ftruncate(2), an uncached write sends no GETXATTR
-        # Here the two look the same. Programs that write in place do repeat a size, after others have written beyond it.
-        is_outdated = file.has_other_appenders and (in_kernel.ceiling in (None, size) or in_kernel.last_size == size)
-        # F_SETFL sets O_DIRECT without a request. But emptying a log must work, even if the kernel takes it for empty.
-        return has_failed_write or (is_outdated and bool(size or flags & os.O_DIRECT))
+        # Here the two look the same.
+        is_kernels_size = in_kernel.ceiling in (None, size) or in_kernel.last_size == size
+        if flags & os.O_DIRECT:
+            return has_failed_write or (is_kernels_size and (file.has_other_writers or file.has_other_appenders))
+        # F_SETFL sets O_DIRECT without a request. But programs that write in place do repeat a size, after others have written
+        # beyond it. And emptying a log must work, even if the kernel takes it for empty.
+        return has_failed_write or (is_kernels_size and file.has_other_appenders and size > 0)
 
     # size
 

@@ -124,6 +124,20 @@ def test_a_write_that_fails_inside_the_kernel_cuts_off_nothing(paths: tuple[Path
     assert paths[1].read_bytes() == DATA[:2]
 
 
+@pytest.mark.parametrize("size", [0, len(DATA)])
+@pytest.mark.parametrize("access", [os.O_RDWR, os.O_WRONLY], ids=["reading", "write-only"])
+def test_a_failed_direct_write_keeps_what_another_mount_has_written_in_place(paths: tuple[Path, Path], access: int, size: int):
+    os.truncate(paths[1], size)
+    with open(os.open(paths[0], access | os.O_DIRECT), "wb", buffering=0) as writer:
+        paths[1].write_bytes(2 * DATA)
+        with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
+            aio("write", writer.fileno(), mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)
+        assert paths[1].read_bytes() == 2 * DATA
+        assert os.fstat(writer.fileno()).st_size == 2 * len(DATA)
+        os.ftruncate(writer.fileno(), size)
+    assert paths[1].read_bytes() == DATA[:size]
+
+
 def test_an_appender_can_empty_a_log_that_only_another_mount_has_filled(paths: tuple[Path, Path]) -> None:
     """The size of that truncation is the kernel's cached one."""
     os.truncate(paths[1], 0)
