@@ -105,7 +105,7 @@ class DiskTier:
     def written(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
         """Cache an object that this process has uploaded. Nothing is evicted for it, because it may never be read."""
         if self._has_space:
-            self._write(ref, sum(map(len, parts)), CacheDisk.put, parts=parts, displaces=False)
+            self._write(ref, sum(map(len, parts)), lambda key, disk: disk.put(key, parts, displaces=False))
 
     async def settle(self) -> None:
         """Wait for the writes that are queued."""
@@ -126,13 +126,13 @@ class DiskTier:
         if isinstance(stored, VerifiedSegments):
             starts, block_id = stored.trailer.starts, self._objects.block(self._objects.cache_key(*ref))
             pieces = [(starts[-1], stored.trailer.tail), (starts[BlockSpan(start, start).segments[0]], stored.stored)]
-            return self._write(ref, len(stored.stored), CacheDisk.put_pieces, pieces=pieces, block_id=block_id)
-        return self._write(ref, len(stored), CacheDisk.put, parts=(stored,), is_read=is_read)
+            return self._write(ref, len(stored.stored), lambda key, disk: disk.put_pieces(key, pieces, block_id))
+        return self._write(ref, len(stored), lambda key, disk: disk.put(key, (stored,), is_read=is_read))
 
-    def _write(self, ref: BlockRef, size: int, put: Callable[..., bool], **arguments: object) -> asyncio.Future[bool | None]:
+    def _write(self, ref: BlockRef, size: int, put: Callable[[str, CacheDisk], bool]) -> asyncio.Future[bool | None]:
         """Call `put` with the block's key in a thread of its disk. It keeps `size` bytes in memory until then."""
         key = self._objects.cache_key(*ref)
-        writing = self._cache.run(key, partial(put, key=key, **arguments))
+        writing = self._cache.run(key, partial(put, key))
 
         def on_done(_: object) -> None:
             self._writing_bytes -= size
