@@ -107,11 +107,14 @@ class ClusterNodes:
         self.tls = self._plan.client_tls
 
     def stop(self) -> None:
+        self.stop_servers()
+        shutil.rmtree(self._home, ignore_errors=True)
+
+    def stop_servers(self) -> None:
         self._children.close()
         cluster, self._cluster = self._cluster, None
         if cluster is not None:
             cluster.stop()
-        shutil.rmtree(self._home, ignore_errors=True)
 
     def address(self) -> str:
         return next(node.listen for node in self.plan.nodes if node.name == self._leader())
