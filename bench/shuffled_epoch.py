@@ -1,7 +1,7 @@
 """Measures the cost per file of a shuffled epoch over an ImageNet-like data set: `python -m bench.shuffled_epoch`. Needs root.
 
 Eight processes read every file once, through a new mount of a single server. The CPU time per file is compared with that in
-a set of 10,000 files. Exit code 1: a read failed, or the mount exceeded its documented memory.
+a set of 10,000 files. Exit code 1: a read failed, or the mount missed the goal for its memory.
 The objects and the disk cache take 2 GiB of /dev/shm.
 """
 
@@ -24,7 +24,6 @@ from bench.programs import BenchError, spawn, stop, wait_until
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.rpc.admin_client import AdminClient
 
-#: From "Memory of a mount" in docs/reference/filesystem.md.
 MEMORY_MIB_MAX: Final = 1600
 _READERS: Final = 8
 
@@ -88,7 +87,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     for cost in (small, large):
         print("| " + " | ".join(f"{figure:,.0f}" for figure in cost) + " |")
     slowdown = (large.mount_us + large.server_us) / (small.mount_us + small.server_us)
-    print(f"\nA file costs {slowdown:.2f} times as much. The documented memory limit is {MEMORY_MIB_MAX:,} MiB.")
+    print(f"\nA file costs {slowdown:.2f} times as much. The goal for the memory is {MEMORY_MIB_MAX:,} MiB.")
     return int(large.memory_mib > MEMORY_MIB_MAX)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from bench import footprint, recording
 from keelfs.metaserver.backup.rehearsals import SPACE_FACTOR
 from keelfs.raft.membership import MEMBERS_MAX
 
@@ -38,6 +39,14 @@ def test_the_sizing_table_follows_the_documented_formulas() -> None:
         assert all(
             1 <= recommended / minimum < 1.6 for recommended, minimum in zip((memory, all_cached, disk), needed, strict=True)
         )
+
+
+def test_the_formulas_allow_for_what_was_measured() -> None:
+    rows = re.findall(r"^\| (.+) \| ([\d,]+) \|$", recording.recorded("footprint"), re.MULTILINE)
+    measured = {name: int(figure.replace(",", "")) for name, figure in rows}
+    assert measured[footprint.STATE] <= stated("N bytes a file")
+    assert measured[footprint.SERVER] <= stated("N MiB for the server")
+    assert measured[footprint.SESSION] <= stated("N KiB a mount")
 
 
 def test_the_recommended_disks_have_room_for_a_restore_rehearsal() -> None:
