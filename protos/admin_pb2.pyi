@@ -911,22 +911,26 @@ class InodeInfoRequest(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
+    FOR_TOKEN_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     """The name of the volume."""
     path: _builtins.bytes
     """The path of the file, used if `ino` is 0."""
     ino: _builtins.int
     """Its inode number."""
+    for_token: _builtins.bool
+    """The caller is creating a token for this directory, which makes it a tenant's."""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
         ino: _builtins.int = ...,
+        for_token: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_token", b"for_token", "ino", b"ino", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1692,11 +1696,9 @@ class RestoreRemovedReply(_message.Message):
     IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
     IS_FILTERED_FIELD_NUMBER: _builtins.int
-    EARLIER_FIELD_NUMBER: _builtins.int
     LOST_LINKS_FIELD_NUMBER: _builtins.int
     LOST_LINK_PATHS_FIELD_NUMBER: _builtins.int
     MAY_LACK_LINKS_FIELD_NUMBER: _builtins.int
-    EARLIER_PATH_FIELD_NUMBER: _builtins.int
     restored: _builtins.int
     """How many files and directories have left the trash. A tree that was removed in one step counts once."""
     skipped: _builtins.int
@@ -1707,14 +1709,10 @@ class RestoreRemovedReply(_message.Message):
     """How restored files differ from the removed ones, as core/inode/protection.py encodes it."""
     is_filtered: _builtins.bool
     """Whether permissions may hide files from the caller."""
-    earlier: _builtins.int
-    """How many of the restored files seem to have been removed before the rest of their tree."""
     lost_links: _builtins.int
     """How many hard links of the restored directories cannot be made again."""
     may_lack_links: _builtins.bool
-    """Whether the changelog lacks the time of a removal, so that hard links may be missing."""
-    earlier_path: _builtins.bytes
-    """The path of one of the `earlier` files."""
+    """Whether hard links may be missing, because the changelog lacks their removals or those were before format 11."""
     @_builtins.property
     def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The requested paths of which the trash has nothing. If there is one, nothing has changed."""
@@ -1742,15 +1740,13 @@ class RestoreRemovedReply(_message.Message):
         is_incomplete: _builtins.bool = ...,
         losses: _builtins.str = ...,
         is_filtered: _builtins.bool = ...,
-        earlier: _builtins.int = ...,
         lost_links: _builtins.int = ...,
         lost_link_paths: _abc.Iterable[_builtins.bytes] | None = ...,
         may_lack_links: _builtins.bool = ...,
-        earlier_path: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "earlier_path", b"earlier_path", "failure", b"failure", "is_filtered", b"is_filtered", "is_incomplete", b"is_incomplete", "losses", b"losses", "lost_link_paths", b"lost_link_paths", "lost_links", b"lost_links", "may_lack_links", b"may_lack_links", "missing", b"missing", "restored", b"restored", "skipped", b"skipped", "skipped_paths", b"skipped_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "is_filtered", b"is_filtered", "is_incomplete", b"is_incomplete", "losses", b"losses", "lost_link_paths", b"lost_link_paths", "lost_links", b"lost_links", "may_lack_links", b"may_lack_links", "missing", b"missing", "restored", b"restored", "skipped", b"skipped", "skipped_paths", b"skipped_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -651,7 +651,7 @@ WITHOUT_ROW: Final = {
         *("NoteLostChanges", "TrimLostChanges"),
         "Admin.DismissLostChanges",
     ),
-    "it rewrites one record of a bounded size": ("NoteSession",),
+    "it rewrites one record of a bounded size": ("NoteSession", "NoteTenant"),
     "it charges the directories above one file, as a create does": ("CountRemoved",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr, AttrFields
-from keelfs.core.inode.inode_flags import BARRED
+from keelfs.core.inode.inode_flags import BARRED, PAST
 from keelfs.core.snapshots.numbering import is_live, split
 from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
@@ -88,7 +88,7 @@ async def _pairs(
 
 
 def _look_alike(before: AttrFields, after: AttrFields) -> bool:
-    if _permissions(before) != _permissions(after) or (before.inode_flags ^ after.inode_flags) & ~BARRED:
+    if _permissions(before) != _permissions(after) or (before.inode_flags ^ after.inode_flags) & ~(BARRED | PAST):
         return False
     return stat.S_ISDIR(after.mode) or _contents(before) == _contents(after)
 

@@ -791,6 +791,14 @@ class CountRemoved(Op):
     is_open: bool
 
 
+@operation("note_tenant", "ops.note_tenant.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=11,
+    volume="of_ino", sent=None)  # fmt: skip
+class NoteTenant(Op):
+    """Record that a directory is a tenant's."""
+
+    ino: Ino
+
+
 @operation("drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="of_clone", sent=None)  # fmt: skip
 class DropClone(Op):

@@ -17,6 +17,7 @@ from keelfs.core.data.extents import EXTENT_CHARGE
 from keelfs.core.declaration import ByName, ByNumber, Does, Leased
 from keelfs.core.entry import RENAME_EXCHANGE, STEPS_MAX, SetAttrValid
 from keelfs.core.inode import acl
+from keelfs.core.inode.inode_flags import PAST
 from keelfs.core.inode.lookup import find as find
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
@@ -168,10 +169,10 @@ def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
         values = ((_MODE, inode.mode), (_UID, inode.uid), (_GID, inode.gid))
         return b" ".join([b"%x" % value for bit, value in values if message.valid & bit])
     if kind == "set_flags":
-        return b"%x" % inode.flags
+        return b"%x" % (inode.flags & ~PAST)
     if not hasattr(message, "name"):
         # This is not an xattr operation and it has no case above, so assume that it may replace any of these attributes.
-        return b"%x %x %x %x" % (inode.mode, inode.uid, inode.gid, inode.flags)
+        return b"%x %x %x %x" % (inode.mode, inode.uid, inode.gid, inode.flags & ~PAST)
     value: bytes | None
     if message.name in (acl.ACCESS, acl.DEFAULT):
         number = inode.acl if message.name == acl.ACCESS else inode.default_acl

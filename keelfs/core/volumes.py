@@ -47,7 +47,9 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CountRemoved | ops.CreateSnapshot | ops.SetPolicy) -> int:
+def of_ino(
+    txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CountRemoved | ops.NoteTenant | ops.CreateSnapshot | ops.SetPolicy
+) -> int:
     return _of_inode(txn, op.ino)
 
 

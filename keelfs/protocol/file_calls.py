@@ -33,9 +33,9 @@ REPLIES: Final[dict[str, Any]] = {
 class FileCalls(abc.ABC):
     """The base class of AdminClient and MountCalls. Blocking; errors are raised as ClientError."""
 
-    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0) -> admin_pb2.InodeInfoReply:
+    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0, for_token: bool = False) -> admin_pb2.InodeInfoReply:
         """Describe an inode, including the sessions that have it open or lease it exclusively."""
-        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino)
+        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, for_token=for_token)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
 
     def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:

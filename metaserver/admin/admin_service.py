@@ -26,6 +26,7 @@ from keelfs.core import keys, lost_changes, reads
 from keelfs.core.access.grant import Role
 from keelfs.core.cluster import catalog, formats, mirror, moves, succession
 from keelfs.core.model import Inode, Volume
+from keelfs.core.ops import note_tenant
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver.admin import (
@@ -57,6 +58,7 @@ from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.replica import log_format, quota_accounts
 from keelfs.metaserver.replica.node_state import NodeState
@@ -500,4 +502,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
         await self._collect_journals(request.volume, call)
         inode, scope = self._visible_inode(request, call)
-        return await inode_info.described(self._txn, inode, self._leader_state(), scope)
+        leader_state = self._leader_state()
+        if request.for_token and not isinstance(leader_state, MirrorState) and note_tenant.unmarked(self._txn, inode.ino):
+            await leader_state.writes.call(ops.NoteTenant(inode.ino), by=call.identity)
+        return await inode_info.described(self._txn, inode, leader_state, scope)

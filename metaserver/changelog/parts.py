@@ -31,6 +31,7 @@ class Part(NamedTuple):
 
     `item` is the position of its item in the entry, and `step` its position in a run. `parent` is the directory of its inode,
     or 0 if that had none or several. `uid` is None if the log does not say who made it.
+    `at_ns` is when a leaseholder made it, or 0.
     """
 
     kind: str
@@ -42,6 +43,7 @@ class Part(NamedTuple):
     unchanged: bool = False
     parent: int = 0
     uid: int | None = None
+    at_ns: int = 0
 
 
 def parts_of(logged: LoggedEntry, index: int) -> Iterator[Part]:
@@ -50,19 +52,20 @@ def parts_of(logged: LoggedEntry, index: int) -> Iterator[Part]:
     errnos, numbers, parents = outcome.errnos, outcome.numbers, outcome.parents
     unchanged, unchanged_steps = frozenset(outcome.unchanged), frozenset(outcome.unchanged_steps)
     step_numbers = enumerate(outcome.step_numbers)
-    for item, (kind, op, writers) in enumerate(map(_op_of, logged.entry.items)):
+    for item, (kind, op, writers, at_ns) in enumerate(map(_op_of, logged.entry.items)):
         if kind == "mirror_record":
             raise Undescribed(index)
         errno, number, parent = (values[item] if item < len(values) else 0 for values in (errnos, numbers, parents))
         is_unchanged = item in unchanged and (kind == "run" or is_about_inode(op))
-        whole = Part(kind, op, number, item, 0, errno, is_unchanged, parent, _caller(op))
+        whole = Part(kind, op, number, item, 0, errno, is_unchanged, parent, _caller(op), at_ns)
         if errno or item in unchanged:
             yield from _by_writers(whole, writers)
         elif kind == "run" and outcome.step_numbers:
             steps = zip(footprint.steps(op), step_numbers, strict=False)
             for step, ((step_kind, request), (in_record, ino)) in enumerate(steps):
                 message = getattr(request, step_kind)
-                part = Part(step_kind, message, ino, item, step, 0, in_record in unchanged_steps, 0, _caller(message))
+                is_idle = in_record in unchanged_steps
+                part = Part(step_kind, message, ino, item, step, 0, is_idle, 0, _caller(message), request.at_ns)
                 yield from _of_file(part, request.writers, request.at_ns) if step_kind == "create_file" else (part,)
         else:
             yield from _of_file(whole, writers, 0) if kind == "create_file" else _by_writers(whole, writers)
@@ -94,14 +97,14 @@ def records_with(piece: RecordBatch, texts: Sequence[bytes]) -> list[changelog_p
     return found
 
 
-def _op_of(item: raft_pb2.Item) -> tuple[str, Any, Sequence[int]]:
-    """The operation's name, message and writers. Raises DecodeError."""
+def _op_of(item: raft_pb2.Item) -> tuple[str, Any, Sequence[int], int]:
+    """The operation's name, message, writers and `at_ns`. Raises DecodeError."""
     kind = item.WhichOneof("op") or "unknown"
     if kind != "client":
-        return kind, getattr(item, kind, item), ()
+        return kind, getattr(item, kind, item), (), 0
     request = meta_pb2.Request.FromString(item.client)
     inner = request.WhichOneof("op") or "unknown"
-    return inner, getattr(request, inner, request), request.writers
+    return inner, getattr(request, inner, request), request.writers, request.at_ns
 
 
 def _caller(op: Any) -> int | None:

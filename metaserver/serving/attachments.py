@@ -21,6 +21,7 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
+from keelfs.core.ops import note_tenant
 from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import expand_shorthand, root_of
 from keelfs.core.volumes import CLUSTER
@@ -338,6 +339,8 @@ class Attachments:
             # The directory may exist only in a leaseholder's journal, so wait until no lease covers its path.
             await self._role.wait_for_path(volume, attach.subdir)
         subtree = await self._granted_subtree(volume, grant, caller, attach.subdir)
+        if caller.delegation is None and note_tenant.unmarked(self._resources.store, subtree.top) is not None:
+            await self._sessions.note_tenant(subtree.top)
         # The directory may have been replaced while this attach waited.
         if self._permits.policy.mount_grant(caller, attach.volume, attach.subdir) != grant:
             raise AttachRefused(CHANGED)

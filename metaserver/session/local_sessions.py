@@ -27,6 +27,8 @@ class LocalSessions:
         self._numbers = itertools.count(FIRST_SESSION + now_ns)
 
     async def call(self, op: ops.Op) -> Result:
+        if isinstance(op, ops.NoteTenant):  # only the owner of the volume can note that
+            return Result()
         if isinstance(op, ops.OpenSession):
             number = next(self._numbers)
             self.records[number] = SessionRecord(

@@ -349,6 +349,10 @@ class Sessions:
             raise AttachRefused(Ending(End.ABORTED, "session-expired", "the session was closed at once"))
         return live
 
+    async def note_tenant(self, directory: int) -> None:
+        """Record that a directory is a tenant's. Raises ReplicationError."""
+        await self._writes.call(ops.NoteTenant(Ino(directory)))
+
     async def wake(self, number: int, secret: bytes, permit: Permit, limits: Sequence[SessionLimit]) -> None:
         """Reopen a session if it is dormant and belongs to this client, and otherwise do nothing.
 

@@ -302,5 +302,6 @@ def _plant_rare_records(log: Recorder, mount: Session) -> None:
     log.plant(keys.doubt(top.ino), doubts.encode(doubts.Doubt(1, True)))
     log.plant(keys.UNCOUNTED, codec.encode_counter(file))
     log.serve(ops.CountRemoved(mount.send(tmpfile={"parent": top.ino, "mode": 0o600}).inode.ino, True))
+    log.serve(ops.NoteTenant(top.ino))
     damaged = log.serve(_new_volume("damaged")).first
     log.plant(keys.quarantine(damaged), quarantine.encode(quarantine.Quarantine(77, log.wall_ns, "unlink")))

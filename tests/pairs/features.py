@@ -1205,7 +1205,6 @@ FEATURES: Final[tuple[Feature, ...]] = (
 
 #: Pairs that are skipped, with the reason. As documented, the second feature does not restore exactly what the first has left.
 NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
-    (hard_links, restore): "rm -r takes names one by one, and the trash keeps the last one",
     (special_renames, restore): "whiteouts are not kept",
     (trash, restore): "what was removed from a directory earlier comes back with it",
     (trash, rmr): "the same",

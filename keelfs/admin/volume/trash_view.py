@@ -84,11 +84,7 @@ def warnings(reply: admin_pb2.RestoreRemovedReply) -> list[str]:
     lost = "was a hard link, and cannot be made again; if its file has another name, restore or copy that"
     lines += _each(reply.lost_link_paths, reply.lost_links, lost)
     if reply.may_lack_links:
-        lines.append("the changelog lacks the time of this removal, so any hard links that `rm -r` has removed are missing")
-    if reply.earlier:
-        files = counted(reply.earlier, "file that was", "files that were")
-        example = os.fsdecode(reply.earlier_path)
-        lines.append(f"this includes {files} removed before the rest, such as {example}; look for old lock files")
+        lines.append("the changelog lacks some of these removals, so hard links may be missing")
     if reply.is_incomplete:
         lines.append(
             "this leaves out any files of other users that you cannot reach, or whose directories have other permissions than "

@@ -217,7 +217,7 @@ def _usable(client: AdminClient, limit: Grant, live: Sequence[Grant]) -> list[Gr
 def _directory(client: AdminClient, limit: Grant) -> tuple[str, str]:
     """Return the binding to a token's directory, or else a warning."""
     try:
-        fields = attr.parse(client.inode_info(limit.volume, path=limit.path).attr).fields
+        fields = attr.parse(client.inode_info(limit.volume, path=limit.path, for_token=True).attr).fields
     except ClientError as error:
         if error.errno == errno.ENOENT:
             return (

@@ -28,6 +28,12 @@ TRASHED: Final = 1 << 30
 JUNCTION: Final = 1 << 29
 #: The root of a snapshot that has barriers (core/former_barriers.py). It is shown, but never stored. Not a kernel flag.
 BARRED: Final = 1 << 28
+#: A directory for which a token was created, or a grant or token was used (ops/note_tenant.py). Not a kernel flag.
+TENANT: Final = 1 << 27
+#: A directory that has lost a hard link, which the trash does not keep. Not a kernel flag.
+LOST_LINKS: Final = 1 << 26
+#: These describe a directory's past for restores from the trash. Nothing clears them, and copies and comparisons omit them.
+PAST: Final = TENANT | LOST_LINKS
 #: Inodes with these flags are not charged to their owner and group.
 UNOWNED: Final = TRASH | TRASHED
 #: Only root may change these flags (CAP_LINUX_IMMUTABLE).

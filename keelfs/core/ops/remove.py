@@ -10,9 +10,10 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import keys
+from keelfs.core.cluster import formats
 from keelfs.core.entry import Cred, RemoveTree, Result, RmDir, Unlink
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.inode_flags import LOST_LINKS, TRASH, TRASHED
 from keelfs.core.inode.protection import names_of
 from keelfs.core.model import DIRECTORY_TYPE, Dentry, Inode
 from keelfs.core.naming import RMDIR, UNLINK, require_name
@@ -68,6 +69,9 @@ def _finish_removal(run: OpenRun, parent: OpenDirectory, name: bytes, entry: Den
     """Delete the entry of an inode that has lost this name, and store the inode."""
     directory.delete_entry(run.txn, parent.inode.ino, name, entry.cookie)
     run.store(removal.inode)
+    was_link = removal.inode.nlink and not removal.inode.flags & TRASHED and entry.type != DIRECTORY_TYPE
+    if was_link and trash.is_enabled_for(run, parent) and formats.has_0_6(run.txn):
+        parent.inode = parent.inode._replace(flags=parent.inode.flags | LOST_LINKS)
     return Result(0, "", removal.inode, run.touch(parent, -(entry.type == DIRECTORY_TYPE)), arrivals=removal.arrivals)
 
 

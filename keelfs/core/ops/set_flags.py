@@ -12,7 +12,16 @@ import errno
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Result, SetFlags
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_no_junction, require_unprotected
+from keelfs.core.inode.inode_flags import (
+    KNOWN,
+    NODUMP,
+    PAST,
+    PRIVILEGED,
+    TRASH,
+    TRASHED,
+    require_no_junction,
+    require_unprotected,
+)
 from keelfs.core.inode.permission import require_owner, require_root
 from keelfs.core.snapshots import catalog
 from keelfs.core.tree import directory
@@ -35,6 +44,6 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     # not cause a new backup.
     if catalog.marks(inode) & ~op.flags & NODUMP:
         catalog.note_untracked(txn, inode.volume, ctx.version)
-    inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.ctime_ns(), version=ctx.version)
+    inode = inode._replace(flags=op.flags | inode.flags & (TRASHED | PAST), ctime_ns=ctx.ctime_ns(), version=ctx.version)
     directory.store(txn, inode)
     return Result(0, "", inode)

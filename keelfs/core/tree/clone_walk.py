@@ -27,7 +27,7 @@ from keelfs.core.data import extents
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions, xattrs
-from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED, TRASH, UNOWNED
+from keelfs.core.inode.inode_flags import JUNCTION, PAST, PRIVILEGED, TRASH, UNOWNED
 from keelfs.core.inode.permission import EXEC, READ, allowed, in_group
 from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.core.model import ClonePiece, Inode
@@ -166,7 +166,7 @@ def _with_permissions(
     losses = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
     if inode.flags & JUNCTION and formats.has_0_6(txn):  # release 0.5.0 fails on a loss that it does not know
         losses.append(Loss.JUNCTION)
-    flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags
+    flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags & ~PAST
     if flags & PRIVILEGED and not _is_real_root(cred):
         flags &= ~PRIVILEGED
         losses.append(Loss.FLAGS)

@@ -1,26 +1,37 @@
-"""Finds the hard links of removed directories in the changelog, because the trash keeps only a file's last name."""
+"""Finds removed hard links in the changelog, because the trash keeps only a file's last name.
+
+A link is treated like any other removed name: it can come back for as long as the trash keeps files. The state says which
+directories have lost one (LOST_LINKS), so most restores read nothing here, and the others know what they cannot find out.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from keelfs.base.paced import paced
+from keelfs.core.cluster import moves
+from keelfs.core.context import journal_time
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import LOST_LINKS
+from keelfs.core.tree import trash
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.trash.memory import Share
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.log import Changelog, RecordBatch, place_in_entry
 from keelfs.metaserver.changelog.parts import parts_of
-from keelfs.metaserver.changelog.places import entries_of
+from keelfs.metaserver.changelog.places import entries_of, search
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.changelog.selection import Selection
 from keelfs.protos import changelog_pb2
 
-_MINUTE_NS: Final = 60 * 10**9
+_HOUR_NS: Final = 3600 * 10**9
 
 
 class RemovedLink(NamedTuple):
+    directory: int
     name: bytes
     ino: int
     removed_ns: int
@@ -28,53 +39,59 @@ class RemovedLink(NamedTuple):
 
 
 class RemovedLinks:
-    """The removed links by directory, for one restore. The volume has been in this Raft group since the time `arrived_ns`."""
+    """The removed links of a volume, for one restore at the steady time `now_ns` and the time of day `wall_ns`.
 
-    def __init__(self, log: Changelog | None, arrived_ns: int, memory: Share) -> None:
+    `unknown` has the directories that may have lost further links, at a time that the changelog lacks.
+    """
+
+    def __init__(self, txn: ReadTxn, volume: int, log: Changelog | None, memory: Share, now_ns: int, wall_ns: int) -> None:
+        self._txn = txn
         self._log = log
-        self._arrived_ns = arrived_ns
         self._memory = memory
-        self._oldest_ns: int | None = None  # the time of the changelog's first record
-        self._minutes: set[int] = set()  # those that were read
-        self.of: dict[int, list[RemovedLink]] = defaultdict(list)
-        self.has_gap = False
+        record, move = trash.of_volume(txn, volume), moves.find(txn, volume)
+        # The trash expires by whole hours.
+        self._expired_ns = now_ns - ((0 if record is None else 24 * record.days) + 1) * _HOUR_NS
+        # Another Raft group has the changes before the volume's arrival.
+        self._arrived = (move.arrived_ns, move.arrived_ns + wall_ns - now_ns) if move.moves else (0, 0)
+        self.of_directory: dict[int, list[RemovedLink]] = defaultdict(list)
+        self.of_file: dict[int, list[RemovedLink]] = defaultdict(list)
+        self.unknown: set[int] = set()
 
-    async def read(self, directories: Container[int], since_ns: int, until_ns: int) -> None:
-        """Add the links that were removed in a period, or set `has_gap`. Each call must name the same directories."""
+    async def read(self, directories: Iterable[int]) -> None:
+        """Find the links that these directories have lost. Raises FsError if there are too many."""
+        inodes = (find(self._txn, ino) for ino in directories)
+        births = {inode.ino: inode.btime_ns async for inode in paced(inodes) if inode is not None and inode.flags & LOST_LINKS}
+        log, self.unknown = self._log, set(births)
         try:
-            if self._log is not None and self._oldest_ns is None:
-                oldest = await self._log.read(max(self._log.first - 1, 0))
-                self._oldest_ns = None if oldest is None else _time_of(oldest.decode().records[0])
-            if self._log is None or self._oldest_ns is None:
-                self.has_gap = True
+            if not births or log is None or (piece := await log.read(max(log.first - 1, 0))) is None:
                 return
-            self.has_gap |= since_ns < max(self._arrived_ns, self._oldest_ns)
-            for minute in range(since_ns // _MINUTE_NS, until_ns // _MINUTE_NS + 1):
-                if minute not in self._minutes:
-                    self._minutes.add(minute)
-                    await self._read_minute(self._log, directories, minute)
+            oldest = piece.decode().records[0]
+            expired = await search(log, lambda record: record.now_ns >= self._expired_ns)
+            await self._read(log, births, max(expired, await Selection(min(births.values())).start(log)))
         except Trimmed, Damaged, OSError:
-            self.has_gap = True
+            return
+        begins_ns, begins_wall_ns = max(self._arrived, (oldest.now_ns, _time_of(oldest)))
+        self.unknown = {ino for ino, born_ns in births.items() if born_ns < begins_wall_ns and self._expired_ns < begins_ns}
 
-    async def _read_minute(self, log: Changelog, directories: Container[int], minute: int) -> None:
-        after, last = max(await Selection(minute * _MINUTE_NS).start(log), log.first - 1, 0), log.last.index
+    async def _read(self, log: Changelog, directories: Container[int], after: int) -> None:
+        last = log.last.index
         while after < last and (piece := await log.read(after)) is not None:
-            records, end_ns = await asyncio.to_thread(_with_links, piece)
+            records = await asyncio.to_thread(_with_links, piece)
             async for logged in paced(logged for record in records for logged in entries_of(record)):
-                places, time_ns = frozenset(logged.outcome.unlinked_at), logged.entry.wall_ns
-                async for part in paced(parts_of(logged, after) if places and time_ns // _MINUTE_NS == minute else ()):
+                places = frozenset(logged.outcome.unlinked_at)
+                async for part in paced(parts_of(logged, after) if places else ()):
                     if place_in_entry(part.item, part.step) in places and part.op.parent in directories:
                         self._memory.hold(part.op.name)
-                        self.of[part.op.parent].append(RemovedLink(part.op.name, part.number, time_ns, part.uid))
-            if end_ns // _MINUTE_NS > minute:
-                return
+                        removed_ns = journal_time(part.at_ns, logged.entry.wall_ns)
+                        link = RemovedLink(part.op.parent, part.op.name, part.number, removed_ns, part.uid)
+                        self.of_directory[link.directory].append(link)
+                        self.of_file[link.ino].append(link)
             after = piece.last.index
 
 
-def _with_links(piece: RecordBatch) -> tuple[list[changelog_pb2.Record], int]:
-    """Return the records that may have removed a link, and the time of the piece's end."""
-    records = piece.decode().records
-    return [record for record in records if record.unlinked_at or record.mirrored], _time_of(records[-1])
+def _with_links(piece: RecordBatch) -> list[changelog_pb2.Record]:
+    """Return the records that may have removed a link."""
+    return [record for record in piece.decode().records if record.unlinked_at or record.mirrored]
 
 
 def _time_of(record: changelog_pb2.Record) -> int:

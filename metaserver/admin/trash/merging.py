@@ -8,7 +8,7 @@ from typing import Final
 from keelfs.core import keys
 from keelfs.core.access import grant_table
 from keelfs.core.entry import Cred
-from keelfs.core.inode.inode_flags import JUNCTION, TRASH
+from keelfs.core.inode.inode_flags import JUNCTION, TENANT, TRASH
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed
 from keelfs.core.model import Inode
 from keelfs.core.snapshots.namespace import WithSnapshots
@@ -33,11 +33,15 @@ class Merges:
         return self._rights.permits(present, EXEC) and not self.is_foreign(removed, present)
 
     def is_foreign(self, removed: Inode, present: Inode) -> bool:
-        """Whether the directory was given to somebody else: by its owner, by a grant, or as a Kubernetes claim."""
+        """Whether the two may be different parties': one of them is or was a tenant's, or they have other owners."""
         if not (removed.is_dir and present.is_dir):
             return False
-        is_claim = any(self._txn.get(keys.xattr(one.ino, claims.MARK)) is not None for one in (removed, present))
-        return is_claim or present.ino in self._granted or self._is_of_stranger(removed, present)
+        return self.is_tenants(removed) or self.is_tenants(present) or self._is_of_stranger(removed, present)
+
+    def is_tenants(self, directory: Inode) -> bool:
+        """A grant or a claim that nobody has used yet has not marked its directory."""
+        is_claim = self._txn.get(keys.xattr(directory.ino, claims.MARK)) is not None
+        return bool(directory.flags & TENANT) or is_claim or directory.ino in self._granted
 
     def _is_of_stranger(self, removed: Inode, present: Inode) -> bool:
         """Whether root would give files to an owner or a group that had no part in them. Others could move them there too."""

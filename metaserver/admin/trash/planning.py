@@ -5,7 +5,8 @@ Rules
    gets the contents.
  - Nothing is replaced. A requested file whose name is in use refuses the restore. A file inside a directory is skipped.
  - Of the files with one name in a directory, the one that was removed last comes back.
- - A removed directory gets back all that was removed from it, and the hard links that went with it (series.py).
+ - A directory gets back all that was removed from it, also hard links (hard_links.py).
+ - A link cannot have narrower permissions than its file. So it is made only if it reveals nothing new.
  - Nothing moves within the trash. So after any number of the moves, each file is either in place or found by its former path.
 """
 
@@ -14,26 +15,31 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from itertools import chain, islice
+from typing import Final, NamedTuple
 
 from keelfs.base.paced import paced
 from keelfs.core import keys, reads
 from keelfs.core.cluster import formats
 from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
-from keelfs.core.inode import inode_flags
+from keelfs.core.inode import ancestors, inode_flags
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.inode.permission import EXEC, WRITE
 from keelfs.core.model import Inode
+from keelfs.core.space import budgets
 from keelfs.core.tree import barriers, directory, trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.trash_rights import TrashRights
-from keelfs.metaserver.admin.trash import scanning, series
-from keelfs.metaserver.admin.trash.former_paths import label_of, origin_of
+from keelfs.metaserver.admin.trash import scanning
+from keelfs.metaserver.admin.trash.former_paths import UNKNOWN, label_of, origin_of
 from keelfs.metaserver.admin.trash.hard_links import RemovedLink, RemovedLinks
 from keelfs.metaserver.admin.trash.memory import Share
 from keelfs.metaserver.admin.trash.merging import Merges
 from keelfs.metaserver.admin.trash.selecting import Contents, Version, turn_of
+
+#: Only this many of a file's names are examined for one that is as open as a removed link.
+_NAMES_MAX: Final = 16
 
 
 class Place(NamedTuple):
@@ -76,15 +82,11 @@ class Link(NamedTuple):
 
 
 class _Source(NamedTuple):
-    """A directory whose removed files are restored. If it is merged, what it still contains must move too.
-
-    `since_ns` is when the removal of its tree began, or None if that is not known yet.
-    """
+    """A directory whose removed files are restored. If it is merged, what it still contains must move too."""
 
     ino: int
     is_removed: bool
     is_merged: bool = False
-    since_ns: int | None = None
 
 
 class _Candidate(NamedTuple):
@@ -97,8 +99,7 @@ class Plan:
     """The moves of one restore, each after that of its directory. Methods raise RestoreRefused.
 
     `merged` has the former names of the merged directories, parents first. With `to`, files go there instead of to the live
-    directories that they were in. `earlier` has the files that seem to have been removed before the rest of their tree.
-    `links` are made after the moves, and `lost_links` cannot be made.
+    directories that they were in. `links` are made after the moves, and `lost_links` cannot be made.
     """
 
     def __init__(
@@ -120,14 +121,15 @@ class Plan:
         self.moves: list[Move] = []
         self.merged: dict[int, bytes] = {}
         self.skipped: list[Place] = []
-        self.earlier: list[Place] = []
         self.links: list[Link] = []
         self.lost_links: list[Place] = []
+        self.may_lack_links = False
         self.is_incomplete = False
         self._targets: dict[int, Target] = {}  # where the contents of each planned inode go
         self._taken: dict[tuple[int, bytes], int] = {}  # the index of the move that takes a name
         self._links: set[tuple[int, Place]] = set()  # the planned names of files that have several
         self._filled: set[int] = set()
+        self._is_as_open: dict[tuple[int, int], bool] = {}  # caches _is_reached_from
         self._work: deque[tuple[list[_Source], Target]] = deque()
 
     async def add(self, version: Version | None, live: Version | None, name: bytes) -> None:
@@ -170,20 +172,34 @@ class Plan:
                 return False
         if rights.cred.uid not in (0, link.removed.remover) and not rights.has_same_way(holder):
             return False
+        if self._would_reveal(file, holder):
+            return False
         if into.ino == holder.ino:
-            return True
+            return target.after is not None or rights.permits(into, WRITE | EXEC)
         # The file has other names, so its permissions cannot be narrowed for a directory that is more open.
         ways = trash.walk_up(txn, holder.ino), trash.walk_up(txn, into.ino)
         is_as_closed = target.after is None and not barriers.between(txn, *ways, rights.cred.uid)
         return is_as_closed and rights.may_take(holder, file) and rights.permits(into, WRITE | EXEC)
 
-    def _source(self, ino: int, since_ns: int | None = None) -> _Source:
-        return _Source(ino, is_removed=True, is_merged=self._targets[ino].ino != ino, since_ns=since_ns)
+    def _would_reveal(self, file: Inode, holder: Inode) -> bool:
+        """Whether a link in `holder` would show a file that may have changed since, and has only more private names."""
+        removed = self._removed_links.of_file.get(file.ino, [])[-_NAMES_MAX:]
+        former = [link.directory for link in removed if link.removed_ns >= file.ctime_ns]
+        present = [trash.former_parent(self._txn, file)] if file.flags & TRASHED else ancestors.parents_of(self._txn, file)
+        return not any(self._is_reached_from(holder.ino, ino) for ino in chain(former, islice(present, _NAMES_MAX)))
 
-    async def _dated(self, source: _Source) -> _Source:
-        if not source.is_removed or source.since_ns is not None or (top := find(self._txn, source.ino)) is None:
-            return source
-        return source._replace(since_ns=await series.start_of_tree(self._txn, top, self._contents, self._removed_links))
+    def _is_reached_from(self, holder: int, other: int) -> bool:
+        """Whether all who can enter the directory `holder` can enter `other` too."""
+        if (holder, other) not in self._is_as_open:
+            self._memory.hold()
+            way, other_way = ([*trash.walk_up(self._txn, ino)] for ino in (holder, other))
+            is_of_other_tenant = any(map(self._merges.is_tenants, filter(None, set(way) - set(other_way))))
+            is_closed = is_of_other_tenant or barriers.between(self._txn, other_way, way, self._rights.cred.uid)
+            self._is_as_open[holder, other] = not is_closed
+        return self._is_as_open[holder, other]
+
+    def _source(self, ino: int) -> _Source:
+        return _Source(ino, is_removed=True, is_merged=self._targets[ino].ino != ino)
 
     def _is_planned(self, inode: Inode, place: Place) -> bool:
         """A tree that was removed in one step may have several hard links of a file, and each of them needs a move."""
@@ -223,7 +239,7 @@ class Plan:
 
     async def _fill(self, sources: Sequence[_Source], target: Target) -> None:
         """Plan the contents of a directory."""
-        sources = [await self._dated(source) for source in sources if source.ino not in self._filled]
+        sources = [source for source in sources if source.ino not in self._filled]
         self._filled.update(source.ino for source in sources)
         newest: dict[bytes, _Candidate] = {}
         async for name, candidate in paced(pair for source in sources for pair in self._candidates(source)):
@@ -232,31 +248,24 @@ class Plan:
         for source in sources:
             await self._add_links(source, target, newest)
         async for name, (_, ino, source) in paced(newest.items()):
-            if (inode := find(self._txn, ino)) is None:
-                continue
-            moves = len(self.moves)
-            self._place(inode, place := Place(source.ino, name), target, source.since_ns)
-            if len(self.moves) > moves and self._is_earlier(inode, source):
-                self.earlier.append(place)
+            if (inode := find(self._txn, ino)) is not None:
+                self._place(inode, Place(source.ino, name), target)
         for source in filter(self._is_descended, sources):
             for ino in self._contents.subdirectories.get(source.ino, ()):
                 below = Target(ino, target.after) if source.is_removed else self._to or Target(ino)
                 self._work.append(([source._replace(ino=ino)], below))
 
-    def _is_earlier(self, inode: Inode, source: _Source) -> bool:
-        if source.since_ns is None or not inode.flags & TRASHED:
-            return False
-        return series.removed_ns(self._txn, inode) < source.since_ns
-
     async def _add_links(self, source: _Source, target: Target, newest: dict[bytes, _Candidate]) -> None:
-        """Plan the hard links of a removed directory, and drop the older candidates for their names."""
-        if source.since_ns is None:
-            return
-        txn, removed = self._txn, self._removed_links.of.get(source.ino, ())
-        links = {link.name: link async for link in paced(removed) if link.removed_ns >= source.since_ns}
+        """Plan the removed hard links of a directory, and drop the older candidates for their names."""
+        txn, removal = self._txn, budgets.find(self._txn, source.ino)
+        if source.ino in self._removed_links.unknown:
+            self.lost_links.append(Place(source.ino, UNKNOWN))
+            self.may_lack_links = True
+        self.may_lack_links |= removal is not None and removal.origin is None  # 0.5.0 has removed it, or it comes from a dump
+        links = {link.name: link async for link in paced(self._removed_links.of_directory.get(source.ino, ()))}
         async for name, link in paced(links.items()):
             rival = find(txn, newest[name].ino) if name in newest else None
-            if rival is not None and (not rival.flags & TRASHED or series.removed_ns(txn, rival) >= link.removed_ns):
+            if rival is not None and (not rival.flags & TRASHED or _removed_ns(txn, rival) >= link.removed_ns):
                 continue
             newest.pop(name, None)
             if (present := self._present(target, name)) is None:
@@ -306,21 +315,21 @@ class Plan:
         holder = find(self._txn, old_place)
         return rights.has_same_way(inode) or (holder is not None and rights.shows(inode) and rights.may_take(holder, inode))
 
-    def _place(self, inode: Inode, place: Place, target: Target, since_ns: int | None) -> None:
+    def _place(self, inode: Inode, place: Place, target: Target) -> None:
         """Plan a file of a restored directory."""
         if self._is_planned(inode, place):  # it is on the way to a path that was requested before
             if inode.is_dir:
-                self._work.append(([self._source(inode.ino, since_ns)], self._targets[inode.ino]))
+                self._work.append(([self._source(inode.ino)], self._targets[inode.ino]))
         elif (present := self._present(target, place.name)) is None:
             inside = self._move(inode, place, target, place.name)
             if inode.is_dir:
-                self._work.append(([self._source(inode.ino, since_ns)], inside))
+                self._work.append(([self._source(inode.ino)], inside))
         elif target.after is not None:
             pass  # the tree has a later version
         elif self._merges.is_possible(inode, present):
             inside = self._merge(inode, place, present, target, place.name)
             own = [] if self._to or inside.after is not None else [_Source(present.ino, is_removed=False)]
-            self._work.append(([self._source(inode.ino, since_ns), *own], inside))
+            self._work.append(([self._source(inode.ino), *own], inside))
         else:
             self._memory.hold(place.name)
             self.skipped.append(place)
@@ -371,3 +380,9 @@ class Plan:
 
 def _has_links(inode: Inode) -> bool:
     return not inode.is_dir and inode.nlink > 1
+
+
+def _removed_ns(txn: ReadTxn, entry: Inode) -> int:
+    """Return when an entry of the trash was removed. A leaseholder's removal is logged late, and an open file changes later."""
+    removal = budgets.find(txn, entry.ino)
+    return entry.ctime_ns if removal is None or removal.origin is None else min(entry.ctime_ns, removal.origin.wall_ns)

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import reads
-from keelfs.core.cluster import moves as volume_moves
 from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import JUNCTION
@@ -73,8 +72,7 @@ class Restore:
         self._names = names
         self._by = by
         self._memory = memory
-        move = volume_moves.find(txn, rights.top.volume)
-        self._links = RemovedLinks(log, move.arrived_ns + writes.wall_ns - writes.now_ns if move.moves else 0, memory)
+        self._links = RemovedLinks(txn, rights.top.volume, log, memory, writes.now_ns, writes.wall_ns)
         self._cred = ops.Cred(rights.cred.uid, rights.cred.gid, skip_checks=True)
         self._reply = admin_pb2.RestoreRemovedReply(is_filtered=bool(rights.cred.uid))
         self._paths = FormerPaths(txn, rights, names)
@@ -91,6 +89,7 @@ class Restore:
         tops = {one.inode.ino for path in wanted for one in path[1:] if isinstance(one, Version) and one.inode.is_dir}
         if tops:
             await contents.read(volume, tops)
+            await self._links.read(contents.directories)
         try:
             await self._plan(plan, wanted, request.name)
             if reply.missing:
@@ -103,8 +102,7 @@ class Restore:
             changed = {ino for move in plan.moves for ino in (move.source, move.target.ino)}
             claims.require_settled(volume, changed | {link.target.ino for link in plan.links})
             reply.skipped, reply.is_incomplete = len(plan.skipped), plan.is_incomplete
-            reply.earlier, reply.may_lack_links = len(plan.earlier), self._links.has_gap
-            reply.earlier_path = await self._path(plan.earlier[0]) if plan.earlier else b""
+            reply.may_lack_links = plan.may_lack_links
             reply.skipped_paths.extend(await self._first_paths(plan.skipped))
             await _to_the_end(asyncio.ensure_future(self._apply(plan)))
         except RestoreRefused as refusal:
@@ -137,9 +135,9 @@ class Restore:
     async def _plan(self, plan: Plan, wanted: Sequence[_Wanted], name: bytes) -> None:
         found: list[bytes] = []
         async for path, version, live in paced(wanted):
-            before = len(plan.moves), len(plan.skipped)
+            before = len(plan.moves), len(plan.skipped), len(plan.links)
             await plan.add(version, live, name)
-            if version is not None or (len(plan.moves), len(plan.skipped)) != before:
+            if version is not None or (len(plan.moves), len(plan.skipped), len(plan.links)) != before:
                 found.append(path)
             elif live is None or (path and not any(is_within(path, other) for other in found)) or len(wanted) == 1:
                 self._reply.missing.append(path)

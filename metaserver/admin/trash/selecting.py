@@ -117,20 +117,20 @@ class Contents:
     def __init__(self, txn: ReadTxn, memory: Share) -> None:
         self._txn = txn
         self._memory = memory
-        self.removed_directories: set[int] = set()  # with the directories that were asked for
+        self.directories: set[int] = set()  # all that are named here, and those that were asked for
         self.entries: dict[int, list[scanning.Listed]] = defaultdict(list)
         self.subdirectories: dict[int, list[int]] = defaultdict(list)
         self._is_inside: dict[int, bool] = {}
 
     async def read(self, volume: int, tops: Collection[int]) -> None:
         """Raises FsError if the directories have too many entries."""
-        self.removed_directories.update(tops)
+        self.directories.update(tops)
         async for entry in paced(scanning.labels(self._txn, volume)):
             if self._note(parent := trash.origin_of(entry.name, None)[0], tops):
                 self.entries[parent].append(entry)
                 self._memory.hold(entry.name)
                 if entry.kind == DIRECTORY_TYPE:
-                    self.removed_directories.add(entry.ino)
+                    self.directories.add(entry.ino)
 
     def _note(self, ino: int, tops: Container[int]) -> bool:
         """Return whether a directory is at or below one of `tops`, and record the way there."""
@@ -146,5 +146,6 @@ class Contents:
         for inode in reversed(way):
             if is_inside and not inode.flags & TRASHED:
                 self.subdirectories[inode.parent].append(inode.ino)
+                self.directories.add(inode.ino)
             is_inside = self._is_inside[inode.ino] = is_inside or inode.ino in tops
         return self._is_inside[start]

@@ -256,13 +256,50 @@ def test_root_links_no_file_of_another_user_into_a_restored_tree(team: Path) -> 
 
 
 @full
-def test_a_tree_also_gets_back_what_was_removed_earlier_and_says_so(team: Path) -> None:
-    sh(ALICE, team, "mkdir -p repo/.git; echo 1 > repo/file; touch repo/.git/index.lock")
-    before = set(tree(team))
-    sh(ALICE, team, "rm repo/.git/index.lock; sleep 3; rm -r repo")
-    warning = keelfs_as(ALICE, "trash", "restore", team, "repo").stderr
-    assert re.search(r"includes 1 file that was removed before the rest, such as \S+/index.lock", warning)
-    assert set(tree(team)) == before
+def test_a_tree_also_gets_back_what_was_removed_before_a_pause(team: Path) -> None:
+    """Regression: the hard link was missing, with exit code 0."""
+    sh(ALICE, team, "mkdir -p repo/.git; echo 1 > repo/file; ln repo/file repo/link; touch repo/.git/index.lock")
+    before = tree(team)
+    sh(ALICE, team, "rm repo/link repo/.git/index.lock; sleep 3; rm -r repo")
+    keelfs_as(ALICE, "trash", "restore", team, "repo")
+    assert (tree(team), (team / "repo/file").stat().st_nlink) == (before, 2)
+
+
+@full
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize("removed", ["d/open", "d"])
+def test_a_hard_link_shows_nothing_that_was_written_in_private(team: Path, removed: str, is_changed: bool) -> None:
+    sh(ALICE, team, "mkdir -p d/open d/private; chmod 700 d/private; echo 1 > d/private/f; ln d/private/f d/open/link")
+    sh(ALICE, team, f"rm d/open/link; {'echo secret > d/private/f;' * is_changed} rm -r {removed}")
+    done = keelfs_as(ALICE, "trash", "restore", team, removed, check=False)
+    is_safe = not is_changed and removed != "d"  # its own removal changes the file too
+    assert (done.returncode, os.listdir(team / "d/open")) == ((0, ["link"]) if is_safe else (3, []))
+
+
+@full
+@pytest.mark.parametrize("tenant", ["former", "later"])
+@pytest.mark.parametrize("offline", [False, True])
+def test_an_administrator_merges_no_directory_of_a_root_tenant_with_a_token(
+    cluster: Cluster, team: Path, tmp_path: Path, tenant: str, offline: bool
+) -> None:
+    """Regression: the former tenant's files went to the later one, because tokens are in no table."""
+    home, url = team / "home", f"{cluster.url}/{team.name}/home"
+
+    def move_in(who: str) -> None:
+        home.mkdir()
+        if who == tenant:
+            keelfs("token", "create", url, "--out", tmp_path / "token", *["--offline"] * offline)
+            if offline:
+                keelfs("snapshot", "list", url, "--token-file", tmp_path / "token")
+
+    move_in("former")
+    (home / "hush").write_text("s")
+    shutil.rmtree(home)
+    move_in("later")
+    assert "another tenant's" in keelfs("trash", "restore", team, "home/hush", check=False).stderr
+    assert [keelfs("trash", "restore", team, path, check=False).returncode for path in ("home", ".")] == [1, 1]
+    assert not os.listdir(home)
+    keelfs("trash", "restore", team, "home/hush", "--to", home)
 
 
 @full

@@ -11,7 +11,8 @@ import pytest
 
 from keelfs.core import reads
 from keelfs.metaserver.activity import claims
-from keelfs.metaserver.admin.trash import listing, memory, prechecks, restoring, series
+from keelfs.metaserver.admin.trash import listing, memory, prechecks, restoring
+from keelfs.metaserver.changelog.log import Changelog
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import NotLeader
@@ -264,25 +265,27 @@ async def test_hard_links_come_back_or_the_reply_says_that_it_cannot_tell(tmp_pa
         await scene.rm_r(b"a")
         reply = await scene.restore(b"a")
         assert (scene.live() == before, reply.may_lack_links) == (bool(changelog_bytes), not changelog_bytes)
+        assert reply.lost_link_paths == [b"a/?"] * (not changelog_bytes)
 
 
-@pytest.mark.parametrize(
-    ("removals_s", "start_s"),
-    [
-        pytest.param([(999, 998), (997.5, 997.5)], 997.5, id="new files"),
-        pytest.param([(999, 0), (950, 0), (900, 0)], 900, id="rm waits"),
-        pytest.param([(999, 0), (995, 994.9), (994, 0)], 999, id="a lock file"),
-        pytest.param([(999, 0), (900, 0)], 999, id="long before"),
-        pytest.param([(2000, 1999)], 1000, id="split off later"),
-    ],
-)
-def test_the_removal_of_a_tree_begins_after_a_pause(removals_s, start_s):
-    removals = series.Removals()
-    for removed, created in removals_s:
-        for later_ns in range(1000):
-            removals.add(series.Removed(int(removed * 1e9) + later_ns, int(created * 1e9)))
-    assert series.start_of(removals, 1000 * 10**9) == start_s * 1e9
-    assert len([*removals]) <= 2 * len(removals_s)
+async def test_a_tree_without_hard_links_needs_no_changelog(tmp_path, monkeypatch):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/f")
+        await scene.rm_r(b"a")
+        monkeypatch.delattr(Changelog, "read")
+        reply = await scene.restore(b"a")
+        assert (reply.restored, reply.lost_links, reply.may_lack_links) == (2, 0, False)
+
+
+async def test_a_directory_that_stays_gets_its_hard_links_back(tmp_path):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/b", b"a/b/f1")
+        ino_of(await scene.peer.change(link=pb.Link(ino=scene.live()[b"a/b/f1"], **scene.place(b"a/b/f2"))))
+        before = scene.live()
+        for path in (b"a/b/f1", b"a/b/f2"):
+            await scene.rm_r(path)
+        await scene.restore(b"a")
+        assert scene.live() == before
 
 
 @pytest.mark.parametrize("at_once", [True, False])

@@ -36,6 +36,7 @@ HOUSEKEEPING = {
     "expire_receipts",
     "recharge",
     "count_removed",
+    "note_tenant",
     "change_classes",
     "set_lock",
     "cancel_lock",
