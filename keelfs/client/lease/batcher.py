@@ -3,11 +3,12 @@
 A batch is normally sealed when its files are closed and it is full, idle or GROW_S old. It is sealed early if a change does not
 fit, if a caller waits for the journal, or after AGE_MAX_S. A file that is still open at that moment is *split*: its data is
 sent in a later request than its create, so its `close` must wait for the service (invariant L8). That costs a round trip and an
-upload. Three rules keep splits rare:
+upload. Four rules keep splits rare:
 
 - When the batch is full, creates wait until it is sealed.
 - Other changes that do not fit, such as a link or the chmod of an older file, first wait for other threads to close their
   files.
+- An fsync first waits for other threads to sync or close their new files. They then share one request and one upload.
 - The commit of a split file seals the next batch. If that splits further files, creates wait until the commit is answered.
 
 tar and git replace a file by removing it and creating it again. The new file counts as split if the removal is not in its
@@ -63,7 +64,9 @@ class Batcher:
         self._timer: asyncio.TimerHandle | None = None  # runs while there is a batch
         self._sealed: asyncio.Future[None] | None = None  # exists while creates have to wait
         self._all_closed: asyncio.Future[None] | None = None  # exists while other changes of names wait
-        self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
+        self._writing: dict[int, int] = {}  # by thread: its newest file in the batch, until it syncs or closes that
+        self._syncs_may_go: asyncio.Future[None] | None = None  # exists while fsyncs wait
+        self._no_waits_until_s = 0.0  # set when a change of names or an fsync has timed out waiting for open files
         # For each new file that is still open: the version of its last commit outside its batch, or 0.
         self._late_commits: dict[int, int] = {}
         self._late_creates: dict[int, int] = {}  # the version of its create, if that is split from the old file's removal
@@ -125,6 +128,25 @@ class Batcher:
         if batch is self.batch:
             self.seal()
 
+    def before_sync(self) -> asyncio.Future[None] | None:
+        """Return a future that an fsync must wait for before it sends the journal, or None.
+
+        The other threads may never finish their files. So the wait times out, as in `before_name_change`, if no further fsync
+        comes within WRITE_BACK_S.
+        """
+        self._end_writing(THREAD.get())
+        batch = self.batch
+        if batch is None or not self._writing or not self._no_waits_until_s <= self._loop.time() < batch.began_s + GROW_S:
+            return None
+        self._restart_timer(batch)
+        self._syncs_may_go = self._syncs_may_go or self._loop.create_future()
+        return self._syncs_may_go
+
+    def _end_writing(self, thread: int) -> None:
+        self._writing.pop(thread, None)
+        if not self._writing:
+            _wake(self._syncs_may_go)
+
     def _stop_creates(self, batch: Batch) -> asyncio.Future[None]:
         if self._sealed is None:
             self._sealed = self._loop.create_future()
@@ -167,6 +189,8 @@ class Batcher:
         if kind == "create":
             create = request.create
             self._late_commits[create.ino] = 0
+            if self.batch is not None:
+                self._writing[THREAD.get()] = create.ino
             if self._unlinks.pop((create.parent, create.name), batch.first) != batch.first:
                 self._late_creates[create.ino] = version
         elif kind == "unlink":
@@ -207,6 +231,8 @@ class Batcher:
         if self._late_commits.pop(ino, None) is None or batch is None:
             return
         batch.open_files.discard(ino)
+        for thread in [thread for thread, newest in self._writing.items() if newest == ino]:
+            self._end_writing(thread)
         if batch.open_files:
             return
         if self._all_closed is not None:
@@ -223,10 +249,11 @@ class Batcher:
 
     def _seal_if_due(self, batch: Batch, changes_before: int) -> None:
         is_busy = batch.open_files or batch.changes > changes_before
-        if is_busy and self._sealed is None and self._loop.time() < batch.began_s + AGE_MAX_S - WRITE_BACK_S:
+        is_awaited = self._sealed is not None or self._syncs_may_go is not None
+        if is_busy and not is_awaited and self._loop.time() < batch.began_s + AGE_MAX_S - WRITE_BACK_S:
             self._restart_timer(batch)
             return
-        if batch.open_files and self._all_closed is not None:
+        if batch.open_files and (self._all_closed is not None or self._syncs_may_go is not None):
             # The wait has timed out, perhaps because the waiting thread itself has the files open. Suspend such waits, or each
             # of that thread's changes would be delayed in the same way.
             self._no_waits_until_s = self._loop.time() + AGE_MAX_S
@@ -240,7 +267,9 @@ class Batcher:
         self._timer.cancel()
         _wake(self._all_closed)
         _wake(self._sealed)
-        self.batch = self._timer = self._all_closed = self._sealed = None
+        _wake(self._syncs_may_go)
+        self._writing.clear()
+        self.batch = self._timer = self._all_closed = self._sealed = self._syncs_may_go = None
         if ends_burst:
             self._inline_in_a_row = 0
         self._ship()

@@ -654,7 +654,11 @@ class Journal:
             return None
         future = self._loop.create_future()
         self.when_answered(self.last, partial(self.losses.report, future, ino, self.losses.replays))
-        self._push(self.last)
+        if (others_written := self.batcher.before_sync()) is None:
+            self._push(self.last)
+        else:
+            last = self.last
+            others_written.add_done_callback(lambda _: self._push(last))
         return future
 
 

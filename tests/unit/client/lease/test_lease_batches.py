@@ -13,6 +13,8 @@ from typing import Any, Final
 import pytest
 
 from keelfs.base.errors import FsError
+from keelfs.base.processes import THREAD
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.lease import batch, batcher, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
@@ -348,3 +350,44 @@ async def test_a_run_of_removals_frees_a_disk_that_is_nearly_full(both: Scene, m
     both.harness.server.leader_state.writes.set_space_short("the disk is nearly full")
     await both.one.sync()
     assert not both.at_server("d")
+
+
+async def create_in_thread(both: Scene, thread: int) -> tuple[int, int]:
+    THREAD.set(thread)
+    return await create_and_write(both, str(thread))
+
+
+async def sync_in_thread(both: Scene, thread: int, opened: tuple[int, int]) -> None:
+    THREAD.set(thread)
+    await result_of(both.one.fs.fsync(*opened, False))
+
+
+async def test_threads_that_sync_new_files_share_one_request(both: Scene, sent: list[int]) -> None:
+    files = {thread: await create_in_thread(both, thread) for thread in (1, 2, 3, 4)}
+    syncs = []
+    for thread in (1, 2, 3):
+        syncs.append(asyncio.ensure_future(sync_in_thread(both, thread, files[thread])))
+        await both.one.meta.read(pb.Request(getattr={"ino": both.one.fs.root}))
+    assert not sent
+    assert not any(sync.done() for sync in syncs)
+    await close(both.one.fs, *files[4])
+    await asyncio.wait_for(asyncio.gather(*syncs), 30)
+    assert sent == [4]
+    assert {b"1", b"2", b"3", b"4"} <= set(both.at_server("d"))
+    for thread in (1, 2, 3):
+        assert await both.two.read(f"d/{thread}") == PACKED
+        await close(both.one.fs, *files[thread])
+
+
+async def test_an_fsync_waits_only_once_for_a_thread_that_keeps_its_file_open(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batcher, "AGE_MAX_S", 3600)
+    for thread, wait_s in ((1, 0.001), (3, 3600)):
+        monkeypatch.setattr(batcher, "WRITE_BACK_S", 3600)
+        idle, synced = await create_in_thread(both, thread), await create_in_thread(both, thread + 1)
+        monkeypatch.setattr(batcher, "WRITE_BACK_S", wait_s)
+        await asyncio.wait_for(sync_in_thread(both, thread + 1, synced), 30)
+        assert b"%d" % (thread + 1) in both.at_server("d")
+        for opened in (idle, synced):
+            await close(both.one.fs, *opened)
