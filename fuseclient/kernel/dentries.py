@@ -39,8 +39,11 @@ from keelfs.protos.lease_times import CACHED_S
 BRIEF_S: Final = 0.02
 #: By then such a name has timed out. The kernel rounds to clock ticks of up to 10 ms, at both ends.
 BRIEF_WAIT_S: Final = BRIEF_S + 0.03
-#: How long a directory counts as contended after another mount has changed it.
+#: After another mount's change, a directory counts as contended for CACHED_S, plus _CONTENDED_FACTOR times as long as such
+#: changes have gone on, but at most for CONTENDED_S. When the ranks of a job have each made a directory, their paths are thus
+#: soon cached again. An uncached name costs each path walk a LOOKUP, and a GETXATTR for the ACL.
 CONTENDED_S: Final = 10.0
+_CONTENDED_FACTOR: Final = 4
 #: The errno with which to fail a request without making the kernel drop the name. For LOOKUP, it is the only errno that works
 #: on every kernel. It also works for removals and renames, whose names the kernel drops after EINTR or ENOENT.
 KEEPS_NAME: Final = errno.ENOMEM
@@ -75,7 +78,7 @@ class Dentries:
         self._clock = clock
         self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
-        self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # by directory: when it stops being contended
+        self._contended: Recent[int, tuple[float, float]] = Recent(_CONTENDED_MAX)  # by directory: since and until when
         self._places: dict[int, Place] = {}  # by directory: its most recent parent and name
         self._checked: set[int] = set()  # the inodes that the mount shows only to some callers
         self._forgotten = 0
@@ -182,11 +185,15 @@ class Dentries:
 
     def contend(self, directory: int) -> None:
         """Record that another mount changes the directory."""
-        self._contended.put(directory, self._clock() + CONTENDED_S)
+        now_s = self._clock()
+        since_s, until_s = self._contended.get(directory) or (now_s, now_s)
+        if now_s > until_s:
+            since_s = now_s
+        self._contended.put(directory, (since_s, now_s + min(CACHED_S + _CONTENDED_FACTOR * (now_s - since_s), CONTENDED_S)))
 
     def is_contended(self, directory: int) -> bool:
-        until_s = self._contended.get(directory)
-        return until_s is not None and self._clock() < until_s
+        period = self._contended.get(directory)
+        return period is not None and self._clock() < period[1]
 
     def cached_directories(self) -> list[int]:
         """The directories with names that have not expired."""

@@ -89,6 +89,7 @@ class MetadataCache:
         meta.events.in_effect.subscribe(self.in_effect)
         meta.events.holds_follow.subscribe(self.holds_follow)
         meta.events.caches_names.subscribe(lambda ino: self.kernel is not None and self.kernel.caches_names(ino))
+        meta.events.quantum_began.subscribe(lambda ino: self.kernel.note_remote_change(ino) if self.kernel else None)
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None

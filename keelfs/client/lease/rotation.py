@@ -148,6 +148,7 @@ class Rotation:
     async def _use_quantum(self) -> bool:
         """Let changes request the lease for one quantum. Return False if the mount became idle before the quantum was over."""
         self.has_quantum = True
+        self._link.events.quantum_began.emit(self.directory)  # or the kernel might cache names again; see `_may_wait`
         is_busy = True
         ends_s = self._clock() + QUANTUM_S
         while is_busy and self._clock() < ends_s:

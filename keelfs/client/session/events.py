@@ -86,6 +86,8 @@ class SessionEvents:
         #: Asked before changes wait for this mount's turn in a lease rotation. Listeners return whether the kernel has cached
         #: names in this directory.
         self.caches_names: Event[[int], bool] = Event()
+        #: This mount's turn in the rotation of a directory begins. The others have changed it, perhaps without a notification.
+        self.quantum_began: Event[[int], None] = Event()
         #: A frame that says how far the leader holds, or has logged, the changes under leases (lease/early_replies.py).
         self.early_reply: Event[[pb.ServerFrame], None] = Event()
         #: Asked before a directory is prefetched: whether its lease rotates, so that the entries would soon be dropped.

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -90,6 +91,15 @@ async def test_a_mount_joins_a_lease_rotation_only_under_contention_and_without_
         if is_contended:
             mount_rotation.changed_elsewhere(ino, overlaps=True)
     assert bool(mount_rotation.directory) == (is_contended and not caches_names)
+
+
+async def test_the_kernel_learns_at_each_turn_that_the_directory_is_contended(both: Scene) -> None:
+    ino = await both.one.ino("d")
+    both.one.fs.cache.kernel = kernel = mock.Mock(**{"caches_names.return_value": False})
+    join(both.one, ino)
+    await until(lambda: kernel.note_remote_change.called)
+    kernel.note_remote_change.assert_called_with(ino)
+    both.one.fs.cache.kernel = None
 
 
 async def test_a_mount_that_closes_during_its_turn_leaves_the_lease_rotation(

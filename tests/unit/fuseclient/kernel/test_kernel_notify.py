@@ -236,6 +236,20 @@ def test_a_directory_is_contended_for_a_while_after_a_change(listener: Listener)
     assert not listener.dentries.is_contended(9)
 
 
+@pytest.mark.parametrize(("changes", "contended_s"), [(1, 1.0), (3, 5.0), (100, dentries.CONTENDED_S)])
+def test_a_directory_stays_contended_longer_the_longer_it_has_been_changed(
+    listener: Listener, changes: int, contended_s: float
+) -> None:
+    for _ in range(2):  # the first period does not prolong the second
+        for _ in range(changes):
+            listener.now_s += 0.5
+            listener.dentries.contend(9)
+        listener.now_s += contended_s - 0.25
+        assert listener.dentries.is_contended(9)
+        listener.now_s += 0.5
+        assert not listener.dentries.is_contended(9)
+
+
 def test_a_renamed_entry_counts_as_cached_even_before_the_reply(listener: Listener) -> None:
     table, old, new = listener.dentries, (9, b"a"), (10, b"c")
     table.before_rename(old, new)
