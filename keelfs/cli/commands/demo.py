@@ -1,7 +1,7 @@
 """`keelfs demo`: demonstrates a cluster, an ACL, a quota and a mirror, and verifies a copied tree after a restart.
 
-The tree is KeelFS's own source if it runs from a checkout, and otherwise Python's standard library. Any difference makes the
-demo fail. It accesses files through mounts, or through the Python API if it cannot mount.
+The tree is the files that Git tracks if KeelFS runs from a clone, and otherwise Python's standard library. Any difference makes
+the demo fail. It accesses files through mounts, or through the Python API if it cannot mount.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import subprocess
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final, Protocol
+from typing import IO, Annotated, Final, Protocol
 
 import typer
 
@@ -33,28 +33,17 @@ from keelfs.base import link_guard
 from keelfs.base.background import PYTHON, spawn
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError, failing_as
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import out
 from keelfs.config import settings
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount
 from keelfs.protos.referral import PORTS
 
 _GREETING: Final = "hello from the mirror"
-_SKIP: Final = {
-    ".git",
-    ".venv",
-    ".venv-dlio",
-    ".venv-ecosystem",
-    "__pycache__",
-    ".mypy_cache",
-    ".ruff_cache",
-    ".pytest_cache",
-    ".hypothesis",
-    "build",
-    "dist",
-    "peers-state",
-    "site-packages",
-    "test",
-}
+_OUTPUT_SHOWN: Final = 1000
+_BYTECODE: Final = "__pycache__"
+#: What is left out of the standard library. Some modules of its tests do not compile.
+_NOT_LIBRARY: Final = frozenset({_BYTECODE, "site-packages", "test"})
 
 
 def demo(
@@ -79,8 +68,9 @@ def _demonstrate(directory: Path) -> None:
     source = directory / "original"
     if source.exists():
         raise ClientError(f"{directory} holds an earlier demonstration; remove it, or choose another directory")
-    with step("copy a source tree, to compare with later"):
-        unpack(source_tree(), source)  # a private copy, because the tree itself may be edited during the demo
+    tree, names = source_files()
+    with step(f"copy {len(names)} files of {tree}, to compare with later"):
+        copy_files(tree, names, source)  # a private copy, because the tree itself may be edited during the demo
     access = _choose_access(directory / "mnt")
     plan = local_plan.plan(directory / "cluster", 3)
     os.environ.update(plan.client_env)  # this machine's settings may name the certificates of a real cluster
@@ -309,7 +299,9 @@ def _run(line: str, refusal: str = "") -> None:
     for output_line in process.stdout.rstrip().splitlines():
         say(f"  {output_line}")
     if bool(process.returncode) != bool(refusal) or refusal not in process.stdout:
-        raise ClientError(f"`{line}` had an unexpected result (exit code {process.returncode})")
+        expected = f"fail with '{refusal}'" if refusal else "succeed"
+        output = process.stdout.strip()[-_OUTPUT_SHOWN:] or "no output"
+        raise ClientError(f"`{line}` should {expected}, but has ended with exit code {process.returncode}: {output}")
 
 
 @contextlib.contextmanager
@@ -325,41 +317,63 @@ def _running(*arguments: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def step(description: str) -> Iterator[None]:
-    """Print a step's description, and its duration when it has finished."""
+    """Print a step's description, and its duration when it has finished. Raises ClientError with the reason if it fails."""
+    import sqlite3
+
     out.print(f"• {description} ...", end="", markup=False)
     started = time.perf_counter()
-    yield
+    try:
+        yield
+    except (ClientError, OSError, sqlite3.Error) as error:
+        out.print(" failed")
+        exit_code = error.exit_code if isinstance(error, ClientError) else ExitCode.FAILURE
+        raise ClientError(f"the step '{description}' has failed: {error}", exit_code=exit_code) from error
     out.print(f" done ({time.perf_counter() - started:.2f} s)")
 
 
-def source_tree() -> Path:
-    """Return the project's checkout, or the standard library if KeelFS does not run from a checkout."""
+def source_files() -> tuple[Path, list[str]]:
+    """Return the tree to copy, and the relative paths of its files."""
     checkout = Path(__file__).resolve().parents[3]
-    return checkout if (checkout / "pyproject.toml").is_file() else Path(sysconfig.get_paths()["stdlib"])
+    if names := tracked_files(checkout):
+        return checkout, names
+    library = Path(sysconfig.get_paths()["stdlib"])
+    return library, list(files_below(library, _NOT_LIBRARY))
+
+
+def tracked_files(checkout: Path) -> list[str]:
+    """Return the existing files that Git tracks in a clone, or none if Git cannot tell. Others may be huge, or secret."""
+    if not (checkout / ".git").exists() or not shutil.which("git"):
+        return []
+    listing = subprocess.run(["git", "-C", checkout, "ls-files", "-z"], capture_output=True, check=False)
+    names = map(os.fsdecode, listing.stdout.split(b"\0")[:-1])
+    return [name for name in names if (checkout / name).is_symlink() or (checkout / name).is_file()]
+
+
+def files_below(tree: Path, skipped: Collection[str] = (_BYTECODE,)) -> Iterator[str]:
+    """Yield the relative paths of all files, except in directories with a `skipped` name."""
+    for folder, folders, files in os.walk(tree):
+        folders[:] = sorted(name for name in folders if name not in skipped)
+        yield from (str(Path(folder, name).relative_to(tree)) for name in files)
+
+
+def copy_files(tree: Path, names: Iterable[str], target: Path) -> None:
+    for name in names:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(tree / name, target / name, follow_symlinks=False)
 
 
 def unpack(source: Path, target: Path) -> None:
     """Copy a tree through a tar pipe."""
     target.mkdir(parents=True)
-    excludes = [f"--exclude={name}" for name in sorted(_SKIP)]
-    packing = subprocess.Popen(["tar", "-C", str(source), *excludes, "-cf", "-", "."], stdout=subprocess.PIPE)
-    try:
+    with subprocess.Popen(["tar", "-C", str(source), "-cf", "-", "."], stdout=subprocess.PIPE) as packing:
         call(["tar", "-C", str(target), "-xf", "-"], packing.stdout)
-    finally:
-        assert packing.stdout is not None
-        packing.stdout.close()
-        packing.wait()
+    if packing.returncode:
+        raise ClientError(f"tar could not read all of {source}; its message is above")
 
 
 def checksums(tree: Path) -> dict[str, str]:
     """Return the digest of every regular file's bytes and of every symbolic link's target, by relative path."""
-    digests = {}
-    for folder, folders, files in os.walk(tree):
-        folders[:] = sorted(name for name in folders if name not in _SKIP)
-        for name in files:
-            path = Path(folder) / name
-            digests[str(path.relative_to(tree))] = _digest(_content(path))
-    return digests
+    return {name: _digest(_content(tree / name)) for name in files_below(tree)}
 
 
 def _content(path: Path) -> bytes:
@@ -400,8 +414,9 @@ def check_database(path: Path) -> None:
         raise ClientError(f"the database is damaged: {state}, sum {total}")
 
 
-def call(words: list[str], stdin: object = None) -> None:
-    """Run a program. Raises ClientError if it fails."""
-    process = subprocess.run(words, stdin=stdin, capture_output=True, text=True, check=False)  # type: ignore[call-overload]
+def call(words: list[str], stdin: IO[bytes] | None = None) -> None:
+    """Run a program. Raises ClientError with its last output if it fails; compileall prints errors to stdout."""
+    process = subprocess.run(words, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     if process.returncode:
-        raise ClientError(f"{words[0]} failed with {process.returncode}: {process.stderr.strip()[-500:]}")
+        output = process.stdout.decode(errors="replace").strip()[-_OUTPUT_SHOWN:]
+        raise ClientError(f"`{shlex.join(words)}` has ended with exit code {process.returncode}:\n{output}")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from keelfs.cli.commands import demo
 
 
 def patch() -> None:
-    part = demo.source_tree() / "keelfs/base"
-    vars(demo)["source_tree"] = lambda: part
+    part = Path(demo.__file__).parents[2] / "base"
+    vars(demo)["source_files"] = lambda: (part, list(demo.files_below(part)))

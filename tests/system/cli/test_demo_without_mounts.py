@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
-from keelfs.cli.commands.demo import unpack
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands import demo
 from keelfs.fuseclient.kernel import mount
 from tests.kit.real.zygote import zygote
 from tests.system.cli import short_demo
@@ -36,10 +41,25 @@ def test_demo_explains_why_it_cannot_mount_and_falls_back_to_the_python_api(home
     assert "keelfs mount" not in output
 
 
-def test_demo_leaves_out_the_python_that_a_package_build_has_left(tmp_path: Path) -> None:
-    """That Python is newer, so compiling its modules would fail."""
-    (tree := tmp_path / "checkout/build/tree").mkdir(parents=True)
-    (tree / "types.py").write_text("type Name = str\n")
-    (tmp_path / "checkout/kept.py").touch()
-    unpack(tmp_path / "checkout", tmp_path / "copy")
-    assert os.listdir(tmp_path / "copy") == ["kept.py"]
+def test_demo_copies_only_tracked_files(tmp_path: Path) -> None:
+    """Others may be secrets, or the modules of a newer Python, which would not compile."""
+    (checkout := tmp_path / "checkout").mkdir()
+    for name in ("kept.py", "odd \n name", "removed.py"):
+        (checkout / name).touch()
+    (checkout / "link").symlink_to(".")
+    assert demo.tracked_files(checkout) == []
+    for words in (["init", "-q"], ["add", "."]):
+        subprocess.run(["git", "-C", checkout, *words], check=True)
+    (checkout / "removed.py").unlink()
+    (checkout / "store.env").write_text("secret")
+    demo.copy_files(checkout, demo.tracked_files(checkout), tmp_path / "copy")
+    assert sorted(os.listdir(tmp_path / "copy")) == ["kept.py", "link", "odd \n name"]
+    assert (tmp_path / "copy/link").is_symlink()
+
+
+def test_demo_says_why_a_step_has_failed(tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text("def\n")
+    with pytest.raises(ClientError, match=r"(?s)the step 'build' has failed.*broken\.py.*SyntaxError"), demo.step("build"):
+        demo.call([sys.executable, "-m", "compileall", "-q", str(tmp_path)])
+    with pytest.raises(ClientError, match="'sqlite' has failed: unable to open"), demo.step("sqlite"):
+        demo.create_database(tmp_path / "missing/demo.db")
