@@ -1,7 +1,7 @@
 """Two consecutive releases (tests/kit/real/releases.py) work together. `make upgrade-test` runs this test.
 
 Three nodes and a mirror are upgraded and downgraded one by one, while a mount of each release writes files and reads those of
-the other.
+the other. Another test upgrades 0.5.0 exactly as docs/operations/upgrade.md says.
 """
 
 from __future__ import annotations
@@ -14,14 +14,16 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 
 from jepsen.programs import Program, ProgramError
 from tests.kit.real.cluster import Cluster
-from tests.kit.real.releases import Releases, newest_format, releases, running
+from tests.kit.real.release_sites import Site
+from tests.kit.real.releases import FIRST, ROOT, Releases, newest_format, releases, running, unpack
+from tests.kit.real.sites import without_stores
 from tests.kit.waiting import wait_for
 
 SIZES = (100, 50_000, 300, 1_500_000)  # inline, in a pack, inline, in a block of its own
@@ -172,9 +174,17 @@ def state_format(cluster: Cluster) -> int:
         return leader.status().format
 
 
+def from_first(directory: Path) -> Releases:
+    directory.mkdir()
+    unpack(FIRST, directory)
+    return Releases(directory, ROOT)
+
+
 @pytest.mark.full
-def test_two_consecutive_releases_work_together(home: Path) -> None:
-    old, new = pair = releases(home / "release")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("write_releases", [releases, from_first])
+def test_two_consecutive_releases_work_together(home: Path, write_releases: Callable[[Path], Releases]) -> None:
+    old, new = pair = write_releases(home / "release")
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
         for name in cluster.nodes:
             replace(cluster, name, old)
@@ -227,3 +237,98 @@ def test_two_consecutive_releases_work_together(home: Path) -> None:
         for release in pair:
             command(release, cluster, "cluster", "verify", cluster.address)
         command(new, cluster, "fsck", cluster.url, "--deep")
+
+
+def upgrade_node(site: Site, name: str) -> None:
+    """The zygote starts the new server. A fork of this process would wait for it, while closing the files on the mounts."""
+    assert site.nodes[name].stop() == 0
+    site.nodes[name] = site.process(site.place(name))
+    site.nodes[name].start()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_the_first_release_upgrades_by_the_documented_steps_while_mounts_are_busy(home: Path) -> None:
+    old = from_first(home / "release").old
+    (installed := home / "installed").symlink_to(old)
+    with Site(home, 3) as east, contextlib.ExitStack() as stack:
+        east.create(old)
+        west = stack.enter_context(east.create_mirror())
+        west.server.start()
+        east.keelfs("--version")  # starts the zygote before any file is open
+        near = east.attach("near", "test", "--takeover", release=installed)
+        (near / "shared").mkdir()
+        far = west.attach("far", "test", "--takeover", release=installed)
+        wait_for((far / "shared").exists, "the directory at the mirror")
+        writers = [Writer(near), Writer(far), plain := Writer(east.attach("plain"))]
+        writers[0].other, plain.other = writers[1], writers[0]  # the mirror shows the others' files only with a delay
+        logs = [stack.enter_context(open(mount / f"{mount.name}.log", "ab", buffering=0)) for mount in (near, far)]
+        steps: list[bytes] = []
+
+        def keeps_working(step: str) -> None:
+            """The open files have unsynced data during the next step."""
+            advance([writer for writer in writers if not writer.stop_requested.is_set()], len(SIZES))
+            steps.append(f"{step}\n".encode() * 1000)
+            for log in logs:
+                log.write(steps[-1])
+
+        for writer in writers:
+            writer.start()
+            stack.callback(writer.stop_requested.set)
+        east.await_health()
+        keeps_working("1. check the cluster")
+
+        upgrade_node(west, "n1")
+        west.run("mirror", "wait", west.address, "--timeout", "3min", release=ROOT)
+        keeps_working("2. upgrade the mirrors")
+
+        east.release = west.release = ROOT
+        for name in sorted(east.nodes, key=east.leader().__eq__):
+            upgrade_node(east, name)
+            east.await_health()
+            keeps_working(f"3. upgrade {name}")
+        east.run("cluster", "verify", east.address)
+
+        installed.unlink()
+        installed.symlink_to(ROOT)
+        for site, mount in ((east, near), (west, far)):
+            site.run("client", "upgrade", mount)
+            keeps_working(f"4. upgrade {mount.name}")
+        plain.stop_requested.set()
+        plain.join()
+        east.run("umount", plain.mount)
+        assert east.mounts.pop("plain").wait() == 0
+        east.attach("plain")
+
+        east.run("backup", "run", east.address)
+        assert state_format(east) == newest_format(old)
+        east.run("cluster", "finalize", east.address)
+        assert state_format(east) == newest_format(ROOT)
+        keeps_working("5. finalize")
+        advance(writers[:2], 20)
+
+        for writer in writers:
+            writer.stop_requested.set()
+            writer.join()
+            assert writer.error is None
+        for log in logs:
+            log.close()
+        west.run("mirror", "wait", west.address, "--timeout", "3min")
+        east.await_health()
+        east.run("cluster", "verify", east.address)
+        east.run("fsck", east.url, "--deep")
+        east.run("backup", "verify", east.address)
+
+        def check(root: Path) -> None:
+            expected = {name: contents(name) for writer in writers for name in writer.published[-KEPT:]}
+            assert {path.name: path.read_bytes() for path in (root / "shared").iterdir()} == expected
+            assert [(root / f"{name}.log").read_bytes() for name in ("near", "far")] == [b"".join(steps)] * 2
+
+        check(plain.mount)
+        for site in (west, east):
+            for name in list(site.mounts):
+                assert "the session has ended" not in site.log(name)
+                site.unmount(name)
+        east.stop()
+        with without_stores(east):
+            check(west.attach("alone", "test", "--consistency", "local"))
