@@ -27,7 +27,7 @@ POLICIES = "docs/guides/policies.md"
 
 
 class UpgradeStep(NamedTuple):
-    """A break, and the change of the page that follows the changelog's instruction."""
+    """A break, and the change of the page that follows the changelog's instruction. `old` is a regular expression."""
 
     page: str
     old: str
@@ -35,7 +35,17 @@ class UpgradeStep(NamedTuple):
     instruction: str
 
 
-UPGRADE_STEPS: tuple[UpgradeStep, ...] = ()
+CHANGES = "docs/reference/changelog.md"
+UPGRADE_STEPS = (
+    UpgradeStep(CHANGES, r'"position": "\S+", ', "", "Read the changelog's `cursor`"),
+    UpgradeStep(
+        CHANGES,
+        r"--after 0 > seen(.*\n.*\n)\$ cat seen.*\n(?:2027.*\n)+",
+        r"""--after 0 --json > seen\1$ cat seen | grep -o '"op": "[a-z_]*"'\n"""
+        + "".join(f'"op": "{op}"\n' for op in ("mkdir", "create", "commit_slices", "rename")),
+        "Use `--json` in scripts that read `keelfs watch`",
+    ),
+)
 
 
 def git(*words: str) -> str:
@@ -50,14 +60,19 @@ def released_blocks(page: str, place: str = "") -> list[Block]:
     text = git("show", f"{FIRST}:{page}")
     for step in UPGRADE_STEPS:
         if step.page == page:
-            assert step.old in text
-            text = text.replace(step.old, step.new)
-    return [replace(block, steps=tuple(map(without_messages, block.steps))) for block in blocks_in(text, page, place)]
+            text, count = re.subn(step.old, step.new, text)
+            assert count, step
+    return [replace(block, steps=tuple(map(as_promised, block.steps))) for block in blocks_in(text, page, place)]
 
 
-def without_messages(step: Step) -> Step:
-    is_for_people = re.search(r"\bkeelfs ", step.command) and "--json" not in step.command
-    return replace(step, shown=(ELISION,), prints="") if is_for_people else step
+def as_promised(step: Step) -> Step:
+    """Reduce what a step must print to what is promised. promtool counts our alerts, to which a release may add."""
+    if "--json" in step.command and step.shown and step.shown[0].startswith("{"):  # JSON gains keys at any time
+        keys = re.findall(r'"\w+":', "".join(step.shown))
+        return replace(step, shown=(ELISION,), varies="", prints="(?s)" + "".join(f"(?=.*{key})" for key in keys))
+    if re.search(r"\b(keelfs|promtool check) ", step.command) and "--json" not in step.command:
+        return replace(step, shown=(ELISION,), varies="", prints="")
+    return step
 
 
 @pytest.fixture(autouse=True)
