@@ -418,7 +418,7 @@ def test_a_mount_is_not_taken_over(home: Path, old: Path) -> None:
             file.write(b"before")
             installed.unlink()
             installed.symlink_to(ROOT)
-            assert "unmount and mount again" in site.refusal("client", "upgrade", root, release=ROOT)
+            assert "not a running KeelFS mount" in site.refusal("client", "upgrade", root, release=ROOT)
             file.write(b" and after")
         assert (root / "file").read_bytes() == b"before and after"
 
