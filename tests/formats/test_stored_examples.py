@@ -6,6 +6,7 @@ import hashlib
 import re
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,13 +15,14 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from keelfs import __version__
 from keelfs.admin.backup.replay import _records
 from keelfs.base.errors import ClientError
-from keelfs.core import keys
+from keelfs.core import keys, reads
 from keelfs.core.entry import RaiseFormat
 from keelfs.core.operations import OPERATIONS
 from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.errors import LogCorrupt
-from tests.formats import examples, history, objects, proto_changes
+from tests.formats import examples, history, objects, proto_changes, servers
 from tests.kit.repository import ROOT
 
 RELEASES = {release.name: release for release in examples.releases()}
@@ -39,6 +41,15 @@ def test_stored_format_examples_of_each_release_still_decode_to_the_same_values(
 def test_the_logs_and_takeover_records_of_the_withdrawn_release_are_refused(example: str) -> None:
     with pytest.raises((ClientError, LogCorrupt), match=r"only 0\.4\.0 can|unmount and mount again"):
         examples.read(RELEASES["0.4.0"], example)
+
+
+@pytest.mark.parametrize("version", [version for version in RELEASES if version != "0.4.0"])
+def test_each_release_has_a_crashed_directory_a_backup_and_experimental_data(version: str) -> None:
+    assert {"node", "backups", "experimental objects", "experimental operations"} <= examples.expected(RELEASES[version]).keys()
+    with examples.unpacked(RELEASES[version]):
+        with closing(LmdbStore.open(servers.NODE / "state", create=False, readonly=True)) as state:
+            assert [volume.name for volume in reads.volumes(state)] == ["plain"]
+        assert "encrypted/project/large" in examples.expected(RELEASES[version])["node"]  # so it came from the log
 
 
 @pytest.mark.parametrize("version", RELEASES)

@@ -46,6 +46,11 @@ class Site(Cluster):
     def create(self, release: Path) -> None:
         """Found the cluster, and create its volume."""
         self.install(release)
+        self.create_nodes()
+        self.run("format", self.url, "--store", self.store)
+
+    def create_nodes(self) -> None:
+        """Found the cluster, and start its nodes. The first one's directory may have a single server's data."""
         if self.founded:
             self.run("cluster", "certs", "init", self.plan.certs)
             self.run("cluster", "certs", "client", "admin", "--dir", self.plan.certs)
@@ -57,7 +62,6 @@ class Site(Cluster):
             self.nodes[node.name].start()
             if number:
                 self.run("cluster", "promote", node.name, self.plan.nodes[0].listen)
-        self.run("format", self.url, "--store", self.store)
 
     def _node_options(self, name: str, data: Path, listen: str) -> tuple[object, ...]:
         if self.founded:
