@@ -6,6 +6,7 @@ of other programs is compared. The blocks that need Kubernetes, Slurm or package
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from dataclasses import replace
@@ -67,9 +68,9 @@ def released_blocks(page: str, place: str = "") -> list[Block]:
 
 def as_promised(step: Step) -> Step:
     """Reduce what a step must print to what is promised. promtool counts our alerts, to which a release may add."""
-    if "--json" in step.command and step.shown and step.shown[0].startswith("{"):  # JSON gains keys at any time
-        keys = re.findall(r'"\w+":', "".join(step.shown))
-        return replace(step, shown=(ELISION,), varies="", prints="(?s)" + "".join(f"(?=.*{key})" for key in keys))
+    if "--json" in step.command and len(step.shown) == 1 and step.shown[0].startswith("{"):  # JSON gains keys at any time
+        keys = [f'"{key}":' for key in json.loads(step.shown[0])]
+        return replace(step, shown=(ELISION,), varies="", prints="".join(f"(?=.*{key})" for key in keys))
     if re.search(r"\b(keelfs|promtool check) ", step.command) and "--json" not in step.command:
         return replace(step, shown=(ELISION,), varies="", prints="")
     return step
