@@ -70,9 +70,10 @@ async def test_unstored_pack_data_stays_small_when_users_share_a_slow_store(
 @pytest.mark.full
 async def test_the_pack_window_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packer, "_DELAY_S", 3600)
-    token = fair_shares.USER.set(4001)
+    packs, token = both.one.fs.cache.meta.router.journal.packer, fair_shares.USER.set(4001)
     for n in range(200):
         await both.one.write(f"d/{n}", DATA)
+        await until(lambda: not packs._uploading)  # so the store keeps up on a busy machine too
     fair_shares.USER.reset(token)
     assert both.store.puts <= 12
 
