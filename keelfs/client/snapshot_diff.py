@@ -79,12 +79,20 @@ async def _pairs(
     client: Snapshots, path: bytes, directories: tuple[int, int], old: dict[bytes, AttrFields], new: dict[bytes, AttrFields]
 ) -> list[_Pair]:
     """Compare the entries of two directories, and return them in reverse order."""
+    equal = await equal_names(client, directories, old, new)
+    prefix = b"" if path == b"." else path + b"/"
+    return [_Pair(prefix + name, old.get(name), new.get(name), name in equal) for name in sorted(old | new, reverse=True)]
+
+
+async def equal_names(
+    client: Snapshots, directories: tuple[int, int], old: dict[bytes, AttrFields], new: dict[bytes, AttrFields]
+) -> set[bytes]:
+    """Return the names among these entries of two directories whose files are not modified. Raises FsError."""
     alike = {name for name in old.keys() & new.keys() if _look_alike(old[name], new[name])}
     equal = {name for name in alike if _is_unchanged(old[name], new[name])}
     for names in batched(sorted(alike - equal), _COMPARED_MAX, strict=False):
         equal |= await _equal_among(client, directories, names)
-    prefix = b"" if path == b"." else path + b"/"
-    return [_Pair(prefix + name, old.get(name), new.get(name), name in equal) for name in sorted(old | new, reverse=True)]
+    return equal
 
 
 def _look_alike(before: AttrFields, after: AttrFields) -> bool:

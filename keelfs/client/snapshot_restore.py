@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, parse, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
+from keelfs.client.snapshot_diff import equal_names
 from keelfs.client.snapshot_links import LinkedFiles, LiveName
 from keelfs.client.snapshots import Snapshots
 from keelfs.core.inode import acl, protection, xattrs
@@ -296,7 +297,21 @@ class _Walk:
                 parent = live.ino
             if _is_directory(chain[-1]):
                 await self._find_barriers(chain[-1], ancestors)
-            self._plan(chain[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
+            name, holder = names[-1], chain[-2] if len(chain) > 1 else old_parent
+            live = await tree.lookup(parent, name)
+            if live is None or holder is None or not await self._equal(holder, parent, {name: chain[-1]}, {name: live}):
+                self._plan(chain[-1], live, parent, name, path)
+
+    async def _equal(self, holder: Attr, parent: int, old: dict[bytes, Attr], live: dict[bytes, Attr]) -> set[bytes]:
+        """Return the files that need no restore although they are copies, such as those of an earlier restore.
+
+        Hard links are left out, because equal files may be linked to different names.
+        """
+        files = {name: attr.fields for name, attr in old.items() if not (_is_directory(attr) or _is_linked(attr))}
+        copies = {name: attr.fields for name, attr in live.items() if name in files and attr.ino != _live_ino(old[name])}
+        with ignoring(errno.EACCES):  # a comparison needs the right to list both directories
+            return await equal_names(self._snapshots, (holder.ino, parent), files, copies)
+        return set()
 
     async def _find_barriers(self, directory: Attr, ancestors: list[tuple[Attr, Attr]]) -> None:
         """Record the directory's barriers: the ancestors' permissions that protected it in the snapshot, but no longer do.
@@ -313,6 +328,8 @@ class _Walk:
         """Plan the steps that make the live directory `ino` equal to the snapshot's directory `old`."""
         with self._error_context(path):
             old_entries, live_entries = await self._tree.entries(old.ino), await self._tree.entries(ino)
+            for name in await self._equal(old, ino, old_entries, live_entries):
+                del old_entries[name], live_entries[name]
             await self._restrict_access(old, ino, path)
         self._steps.append(partial(self._restore_attributes, old, ino, path, is_new=False))
         for name, attr in reversed(old_entries.items()):

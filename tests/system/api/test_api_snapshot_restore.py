@@ -64,6 +64,19 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     assert state(volume, "data") == today
 
 
+@pytest.mark.parametrize("files", [[], ["changed", "sub/deep/file"]])
+def test_a_repeated_restore_replaces_only_what_has_changed_again(volume: keelfs.Volume, then: object, files: list[str]) -> None:
+    for name in ("changed", "sub/deep/file"):
+        volume.write_text(f"data/{name}", "today")
+    assert volume.restore_snapshot("data", "v1", files).restored == 2
+    assert volume.restore_snapshot("data", "v1", files) == (0, 0, "", ())
+    info = volume.stat("data/changed")
+    volume.write_text("data/changed", "CHANGED")
+    volume.utime("data/changed", ns=(info.st_atime_ns, info.st_mtime_ns))
+    assert volume.restore_snapshot("data", "v1", files).restored == 1
+    assert state(volume, "data/changed") == then[-1]["changed"]
+
+
 def test_single_files_and_removed_directories_can_be_restored(
     volume: keelfs.Volume, then: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
