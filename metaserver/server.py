@@ -110,6 +110,9 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
         case StoreBusy():
             advice = f"stop it with: keelfs down {quoted(config.data_dir)}"
             return ServerError(f"a server runs there already: {error}; {advice}", ServerExitCode.DATA)
+        case OSError() if error.filename == sys.executable:
+            advice = f"make sure that it exists, and that the user {os.geteuid()} may execute it and enter its directories"
+            return ServerError(f"cannot run {sys.executable}: {error.strerror}; {advice}", ServerExitCode.FAILURE)
         case StoreError() | PermissionError() if os.strerror(errno.EACCES) in str(error):
             reason = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
             chown = f"chown -R {os.geteuid()} {quoted(config.data_dir)}"

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from keelfs.metaserver import child_process
+from keelfs.metaserver import child_process, server
+from keelfs.metaserver.config import ServerConfig
 from tests.kit.waiting import until
 
 
@@ -75,3 +76,15 @@ async def test_a_cancellation_during_the_cleanup_leaves_no_pipe_and_no_zombie():
     await asyncio.wait([asyncio.create_task(leave_while_cancelled())])
     assert (started[0].stdout.closed, started[0].stderr.closed) == (True, True)
     await until(lambda: started[0].returncode == -9)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_a_python_that_cannot_be_run_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool) -> None:
+    """Regression: a mirror that could not start its copying process blamed its data directory."""
+    monkeypatch.setattr(sys, "executable", str(python := tmp_path / "python"))
+    if exists:
+        python.touch()
+    with pytest.raises((FileNotFoundError, PermissionError)) as failure:
+        async with child_process.running([sys.executable]):
+            pass
+    assert str(server._explain(failure.value, ServerConfig(data_dir=tmp_path))).startswith(f"cannot run {python}: ")
