@@ -217,11 +217,14 @@ async def test_a_cursor_stays_valid_after_a_crash_whose_records_are_replayed(tmp
         peer = await site.peer()
         watched = await mkdir(peer, "d")
         await stub.Checkpoint(admin_pb2.CheckpointRequest())
-        await mkdir(peer, "in", await mkdir(peer, "sub", watched))
-        await rename(peer, "sub", "out", watched)
-        before = [(change.path, change.cursor) for change in (await read(site, path="d")).changes]
-        assert site.server._feed._log().pending_bytes
-        shutil.copytree(tmp_path / "disk", tmp_path / "crashed", ignore=shutil.ignore_patterns("admin"))  # it has sockets
+        # A periodic checkpoint would write the records that are to be replayed, or change the files during the copy.
+        async with site.server._checkpointer.paused():
+            await mkdir(peer, "in", await mkdir(peer, "sub", watched))
+            await rename(peer, "sub", "out", watched)
+            before = [(change.path, change.cursor) for change in (await read(site, path="d")).changes]
+            assert site.server._feed._log().pending_bytes
+            # `admin` has sockets.
+            shutil.copytree(tmp_path / "disk", tmp_path / "crashed", ignore=shutil.ignore_patterns("admin"))
     for name in ("state", "changelog", "log"):
         shutil.rmtree(tmp_path / "disk" / name, ignore_errors=True)
     shutil.copytree(tmp_path / "crashed", tmp_path / "disk", dirs_exist_ok=True)
