@@ -27,7 +27,7 @@ from bench.models import jobs, samples
 from bench.programs import BenchError, run
 from bench.recording import record
 from bench.snapshots import HEAD, Row, compared, in_turns
-from bench.systems import JuiceFS, KeelFS3, System, with_juicefs
+from bench.systems import JuiceFS, KeelFS3, with_juicefs
 from keelfs.base.errors import ClientError
 from keelfs.base.log import configure_logs
 
@@ -59,16 +59,11 @@ class Bench:
 
     @cached_property
     def keelfs(self) -> KeelFS3:
-        return self._started(KeelFS3("keelfs", self.setup))
+        return KeelFS3("keelfs", self.setup).started(self._stack)
 
     @cached_property
     def juicefs(self) -> JuiceFS:
-        return self._started(JuiceFS("juicefs", self.setup))
-
-    def _started[S: System](self, system: S) -> S:
-        self._stack.callback(system.stop)
-        system.start()
-        return system
+        return JuiceFS("juicefs", self.setup).started(self._stack)
 
     def scaled(self, count: int) -> int:
         return max(2, round(count * self.scale))

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 from unittest import mock
 
 from bench import colleague, headline
@@ -93,6 +93,12 @@ class System(ABC):
             self._spawn("s3", [sys.executable, "-m", "bench.s3_server", str(port)], lambda: is_listening(port))
             self._s3 = f"127.0.0.1:{port}"
         self._start()
+
+    def started(self, stack: contextlib.ExitStack) -> Self:
+        """Start the system, and run it until `stack` closes."""
+        stack.callback(self.stop)
+        self.start()
+        return self
 
     @abstractmethod
     def _start(self) -> None: ...

@@ -14,7 +14,7 @@ from obstore.store import S3Store
 from bench.interfaces.samples import Files
 from bench.processes import match_priority
 from bench.programs import is_listening, spawn, stop, wait_until
-from bench.systems import JuiceFS, KeelFS3, Setup, System
+from bench.systems import JuiceFS, KeelFS3, Setup
 
 KEELFS_COMMAND: Final = (sys.executable, "-P", "-m", "keelfs")
 BUCKET: Final = "bench"
@@ -35,16 +35,11 @@ class Site:
     def keelfs(self) -> KeelFS3:
         system = KeelFS3("keelfs", self.setup)
         system.mount_options = self._mount_options
-        return self._started(system)
+        return system.started(self.stack)
 
     @cached_property
     def juicefs(self) -> JuiceFS:
-        return self._started(JuiceFS("juicefs", self.setup))
-
-    def _started[S: System](self, system: S) -> S:
-        self.stack.callback(system.stop)
-        system.start()
-        return system
+        return JuiceFS("juicefs", self.setup).started(self.stack)
 
     def objects(self, prefix: str) -> S3Store:
         """Open a prefix of MinIO's bucket."""

@@ -487,6 +487,7 @@ def _take_lock(path: Path) -> int:
             raise StoreError(f"{path}: {os.strerror(e.errno or 0)}") from e
         raise StoreBusy(f"{path.parent} is in use by {process_text(holder)}") from e
     announce(fd)
+    # The ID is for operators' scripts, as in docs/operations/promote-a-mirror.md. KeelFS itself asks the kernel.
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd

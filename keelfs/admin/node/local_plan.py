@@ -2,7 +2,7 @@
 
 DIR/objects/        file data of the volume `main`
 DIR/up.path         the path of DIR itself, which the volume and the settings of the nodes contain
-DIR/up.lock         locked by the running `keelfs up`; holds its process ID
+DIR/up.lock         locked by the running `keelfs up`
 DIR/*.log           one for each server; mount.log, up.log
 
 A single server, which uses the certificates of the user's own CA:
@@ -264,8 +264,6 @@ def locked(directory: Path) -> Iterator[None]:
                 )
             time.sleep(0.05)
         announce(fd)
-        os.truncate(fd, 0)
-        os.write(fd, f"{os.getpid()}\n".encode())
         yield
     finally:
         os.close(fd)

@@ -18,16 +18,16 @@ def manual(
     ] = "",
 ) -> None:
     """Print a page of the manual, as Markdown."""
-    texts = {page: path.read_text("utf-8") for page, path in pages().items()}
+    paths = pages()
     if not name:
-        width = max(map(len, texts))
-        for page, text in texts.items():
-            typer.echo(f"{page:{width}}  {text.splitlines()[0].removeprefix('# ')}")
+        width = max(map(len, paths))
+        for page, path in paths.items():
+            typer.echo(f"{page:{width}}  {path.read_text('utf-8').splitlines()[0].removeprefix('# ')}")
         return
     parts = PurePosixPath(name.partition("#")[0].removesuffix(".md")).parts
     wanted = "/".join(part for part in parts if part not in ("..", "docs"))
-    similar = [page for page in texts if f"/{page.casefold()}".endswith(f"/{wanted.casefold()}")]
-    found = [wanted] if wanted in texts else similar
+    similar = [page for page in paths if f"/{page.casefold()}".endswith(f"/{wanted.casefold()}")]
+    found = [wanted] if wanted in paths else similar
     if not found:
         raise ClientError(f"the manual has no page {name!r}; `keelfs manual` lists its pages", exit_code=ExitCode.USAGE)
-    typer.echo("\n".join(texts[page] for page in found), nl=False)
+    typer.echo("\n".join(paths[page].read_text("utf-8") for page in found), nl=False)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.processes import holder
 from tests.kit.servers.scraping import scrape_at
 from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.cli.local_cluster import LocalCluster
@@ -63,7 +64,7 @@ def test_down_stops_the_nodes_left_by_a_killed_up(one: LocalCluster) -> None:
     metrics = f"127.0.0.1:{free_ports(1, 3)[0]}"
     one.up(3, "--metrics", metrics)
     assert scrape_at(metrics)("keelfs_build_info", name="n1") == 1
-    supervisor = int((one.directory / "up.lock").read_text())
+    supervisor = holder(one.directory / "up.lock")
     os.kill(supervisor, signal.SIGKILL)
     wait_for(lambda: not os.path.exists(f"/proc/{supervisor}"), "its end")
     assert one.health() == 0

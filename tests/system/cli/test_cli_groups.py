@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node import local_plan
+from keelfs.admin.node import local_plan, processes
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import parse_address
 from tests.kit.real.cluster import Cluster, keelfs
@@ -59,7 +59,7 @@ def test_up_starts_group_servers_and_down_stops_them_after_their_parent_died(hom
     try:
         assert [bool(group["leader"]) for group in list_groups(url)] == [True] * 3
         for lock in (home / "up.lock", home / "meta/state/keelfs.lock"):
-            os.kill(int(lock.read_text()), signal.SIGKILL)
+            os.kill(processes.holder(lock), signal.SIGKILL)
         assert len(local_plan.group_servers(home / "meta")) == 2
     finally:
         keelfs("down", home)
