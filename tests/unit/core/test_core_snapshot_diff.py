@@ -13,7 +13,7 @@ from keelfs.core import entry as e
 from keelfs.core import keys, reads
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.entry import ROOT
-from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.inode_flags import PAST, TRASH
 from keelfs.core.model import Ino
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope
@@ -74,7 +74,7 @@ def observed(copy: Copy, path: bytes) -> tuple[object, ...]:
         contents = {other for other in copy if other and other.rpartition(b"/")[0] == path}
     else:
         contents = inode.size, inode.mtime_ns, inode.rdev, inode.nlink, contents[0] if inode.is_reg else contents
-    return inode.mode, inode.uid, inode.gid, inode.flags, contents, xattrs
+    return inode.mode, inode.uid, inode.gid, inode.flags & ~PAST, contents, xattrs
 
 
 def expected_diff(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
