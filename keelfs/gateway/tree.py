@@ -367,12 +367,17 @@ class Tree:
         attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, UMASK, os.O_RDWR, self._caller)
         return GatewayFile(self._files, self._caller, attr, opened.fh)
 
-    async def publish(self, file: GatewayFile, parent: Attr, name: bytes, condition: Condition) -> None:
-        """Give a synced file its permissions, and then its name. EISDIR if something other than a file has the name."""
+    async def publish(
+        self, file: GatewayFile, parent: Attr, name: bytes, condition: Condition, *, was_free: bool = False
+    ) -> None:
+        """Give a synced file its permissions, and then its name. EISDIR if something other than a file has the name.
+
+        `was_free` says that this request has found the name free. That saves a lookup, because a link never replaces a file.
+        """
         attempts = Attempts()
         while True:
             await attempts.wait()
-            async with self._locked(parent, self._valid(name)) as old:
+            async with contextlib.nullcontext() if was_free else self._locked(parent, self._valid(name)) as old:
                 meta = self._files.client_at(parent.ino).meta
                 session = meta.session_id
                 await condition(old)
@@ -385,8 +390,9 @@ class Tree:
                     file.may_be_linked = False
                     return await self._files.names.link_over(file.attr.ino, parent.ino, name, self._caller)
                 with ignoring(errno.EEXIST):
-                    await self._files.names.link(file.attr.ino, parent.ino, name, self._caller)
+                    await self._files.names.link(file.attr.ino, parent.ino, self._valid(name), self._caller)
                     return None
+            was_free = False
 
     async def remove(self, parent: Attr, name: bytes, condition: Condition) -> None:
         """Remove a file, if there is one. EISDIR if something else has the name."""

@@ -39,9 +39,10 @@ async def always(_: Attr | None) -> None:
 
 
 async def publish(tree: Tree, file: GatewayFile, names: Names, properties_of: Attr | None, condition: Condition) -> None:
+    """Store a file under `names`. `properties_of` is None only for a PUT that has found no file there."""
     await file.sync()
     await _copy_properties(tree, properties_of, file.attr)
-    await tree.publish(file, await parent_of(tree, names), names[-1], condition)
+    await tree.publish(file, await parent_of(tree, names), names[-1], condition, was_free=properties_of is None)
 
 
 async def _copy_properties(tree: Tree, source: Attr | None, target: Attr) -> None:
