@@ -15,7 +15,7 @@ from bench.programs import run, wait_until
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.rpc.admin_client import AdminClient
 
-#: These commands get each input several times, so that their start does not decide the result.
+#: These commands get each input several times, so that their start weighs less.
 COPIES: Final = 2
 _THREADS: Final = 8
 
