@@ -78,7 +78,7 @@ class Dentries:
         self._clock = clock
         self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
-        self._contended: Recent[int, tuple[float, float]] = Recent(_CONTENDED_MAX)  # by directory: since and until when
+        self._contended: Recent[int, tuple[float, float]] = Recent(_CONTENDED_MAX)  # by directory: the first and last change
         self._places: dict[int, Place] = {}  # by directory: its most recent parent and name
         self._checked: set[int] = set()  # the inodes that the mount shows only to some callers
         self._forgotten = 0
@@ -168,7 +168,9 @@ class Dentries:
 
     def may_be_outdated(self, parent: int, name: bytes) -> bool:
         """Whether a notification about this name, which the kernel is renaming, may be waiting for the directory's lock."""
-        return not (self.get(parent, name) or _MISSING)[0] or (self.is_cached(parent, name) and self.is_contended(parent))
+        changes_s = self._contended.get(parent)  # a rename can hold the lock for longer than a brief contention lasts
+        has_changed = changes_s is not None and self._clock() < changes_s[1] + CONTENDED_S
+        return not (self.get(parent, name) or _MISSING)[0] or (has_changed and self.is_cached(parent, name))
 
     def renamed(self, old: Place, new: Place, *, exchanged: bool) -> None:
         """Record a rename that has succeeded."""
@@ -185,15 +187,14 @@ class Dentries:
 
     def contend(self, directory: int) -> None:
         """Record that another mount changes the directory."""
-        now_s = self._clock()
-        since_s, until_s = self._contended.get(directory) or (now_s, now_s)
-        if now_s > until_s:
-            since_s = now_s
-        self._contended.put(directory, (since_s, now_s + min(CACHED_S + _CONTENDED_FACTOR * (now_s - since_s), CONTENDED_S)))
+        now_s, changes_s = self._clock(), self._contended.get(directory)
+        self._contended.put(directory, (changes_s[0] if changes_s and self.is_contended(directory) else now_s, now_s))
 
     def is_contended(self, directory: int) -> bool:
-        period = self._contended.get(directory)
-        return period is not None and self._clock() < period[1]
+        if (changes_s := self._contended.get(directory)) is None:
+            return False
+        first_s, last_s = changes_s
+        return self._clock() < last_s + min(CACHED_S + _CONTENDED_FACTOR * (last_s - first_s), CONTENDED_S)
 
     def cached_directories(self) -> list[int]:
         """The directories with names that have not expired."""

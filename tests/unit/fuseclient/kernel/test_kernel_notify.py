@@ -250,6 +250,14 @@ def test_a_directory_stays_contended_longer_the_longer_it_has_been_changed(
         assert not listener.dentries.is_contended(9)
 
 
+def test_a_name_may_be_outdated_after_a_slow_rename_although_the_contention_is_over(listener: Listener) -> None:
+    listener.dentries.add(9, [(b"a", attr(20))], 60.0)
+    assert not listener.dentries.may_be_outdated(9, b"a")
+    listener.dentries.contend(9)
+    listener.now_s += 5
+    assert (listener.dentries.is_contended(9), listener.dentries.may_be_outdated(9, b"a")) == (False, True)
+
+
 def test_a_renamed_entry_counts_as_cached_even_before_the_reply(listener: Listener) -> None:
     table, old, new = listener.dentries, (9, b"a"), (10, b"c")
     table.before_rename(old, new)
