@@ -347,6 +347,8 @@ class FileIo:
         if in_kernel is None:
             return
         has_writers = file.opens - file.readers > 1
+        if in_kernel.last_size < 0:
+            in_kernel.last_size = file.size
         if in_kernel.ceiling is None and checked is not None and not has_writers:
             in_kernel.ceiling = max(size_of(checked), file.shown_size, in_kernel.kernel.old_size(file.ino))
         if has_writers and file.may_cache_appends and file.cached_readers:
@@ -688,12 +690,12 @@ class FileIo:
         if flags & DIRECT_IO:
             return not in_kernel.is_announced  # unlike ftruncate(2), an uncached write sends no GETXATTR
         # Here the two look the same.
-        is_kernels_size = in_kernel.ceiling in (None, size) or in_kernel.last_size == size
-        if flags & os.O_DIRECT:
-            return has_failed_write or (is_kernels_size and (file.has_other_writers or file.has_other_appenders))
+        if flags & os.O_DIRECT and size == in_kernel.likely_size and (file.stale or size != file.size):
+            return True
         # F_SETFL sets O_DIRECT without a request. But programs that write in place do repeat a size, after others have written
         # beyond it. And emptying a log must work, even if the kernel takes it for empty.
-        return has_failed_write or (is_kernels_size and file.has_other_appenders and size > 0)
+        is_outdated = file.has_other_appenders and (in_kernel.ceiling in (None, size) or in_kernel.last_size == size)
+        return has_failed_write or (is_outdated and bool(size or flags & os.O_DIRECT))
 
     # size
 

@@ -162,7 +162,6 @@ class MetadataCache:
 
     def drop_contents(self, file: OpenFile) -> None:
         """Drop the kernel's pages and attributes of a file that may have changed without notice."""
-        file.has_other_writers = True
         self.pages.drop(file.ino)
         self.follow(file)
         if self.kernel is not None:
@@ -463,7 +462,6 @@ class MetadataCache:
         if (file := self.files.get(ino)) is not None:
             file.attr_dropped = True
             file.pages_dropped |= data
-            file.has_other_writers |= data
             self.reservation.doubt(ino)
         if data:
             self.pages.drop(ino)

@@ -99,7 +99,6 @@ class OpenFile:
     atime_due: bool = False  # the next read counts for the access time
     # writing
     writing: pb.Writing.ValueType = pb.WRITING_NONE  # by this mount, since the last close (writers.py)
-    has_other_writers: bool = False  # another mount may have changed its contents while it was open
     has_other_appenders: bool = False  # another mount has appended while it was open
     clears_set_id: bool = False  # a write that clears setuid and setgid is not committed yet
     may_be_mapped: bool = False  # it has had a handle that allows a shared, writable mapping

@@ -130,9 +130,10 @@ def test_a_failed_direct_write_keeps_what_another_mount_has_written_in_place(pat
     os.truncate(paths[1], size)
     with open(os.open(paths[0], access | os.O_DIRECT), "wb", buffering=0) as writer:
         paths[1].write_bytes(2 * DATA)
-        with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
-            aio("write", writer.fileno(), mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)
-        assert paths[1].read_bytes() == 2 * DATA
+        for _ in range(2):
+            with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
+                aio("write", writer.fileno(), mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)
+            assert paths[1].read_bytes() == 2 * DATA
         assert os.fstat(writer.fileno()).st_size == 2 * len(DATA)
         os.ftruncate(writer.fileno(), size)
     assert paths[1].read_bytes() == DATA[:size]

@@ -1,0 +1,33 @@
+"""Which truncations through a cached O_DIRECT descriptor are refused, if the mount cannot see the program."""
+
+from __future__ import annotations
+
+import os
+from unittest.mock import MagicMock
+
+import pytest
+
+from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.kernel_file import KernelFile
+from keelfs.client.files.open_files import Handles
+
+INO = 7
+
+
+def refused(in_kernel: KernelFile, size: int, *, is_stale: bool = False) -> list[int]:
+    """Return the refused sizes of a file that this mount knows with `size`."""
+    file = MagicMock(size=size, stale=is_stale, in_kernel=in_kernel, has_other_appenders=False)
+    fh, io = Handles().open_file(MagicMock(), os.O_RDWR | os.O_DIRECT), MagicMock(_files={INO: file})
+    return [each for each in range(0, 500, 100) if FileIo.may_be_kernels_truncation(io, INO, fh, each, False)]
+
+
+@pytest.mark.parametrize("ceiling", [None, 100])
+def test_only_the_kernels_outdated_size_is_refused_and_fstat_ends_that(ceiling: int | None) -> None:
+    in_kernel = KernelFile(MagicMock(), INO, ceiling=ceiling, last_size=100)
+    assert refused(in_kernel, 100) == []
+    assert refused(in_kernel, 100, is_stale=True) == [100]  # as after a reconnect, which reports no changes
+    in_kernel.note_extended(200, 200)
+    assert refused(in_kernel, 200) == []
+    assert refused(in_kernel, 300) == [200]
+    in_kernel.note_sent(300)
+    assert refused(in_kernel, 300) == []
