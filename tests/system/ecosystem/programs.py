@@ -204,6 +204,7 @@ PROGRAMS: Final = {
     "zarr": (write_zarr, read_zarr),
     "datasets": (write_datasets, read_datasets),
     "loader-fork": (write_loader, lambda place: read_loader(place, "fork")),
+    "loader-forkserver": (write_loader, lambda place: read_loader(place, "forkserver")),
     "loader-spawn": (write_loader, lambda place: read_loader(place, "spawn")),
 }
 

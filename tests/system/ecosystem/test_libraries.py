@@ -11,7 +11,7 @@ from tests.system.ecosystem.container import GUIDE, PYTHON, ROOT
 
 
 @pytest.mark.parametrize(
-    "library", ["pandas", "polars", "zarr", "datasets", "safetensors-torch", "loader-fork", "loader-spawn"]
+    "library", ["pandas", "polars", "zarr", "datasets", "safetensors-torch", "loader-fork", "loader-forkserver", "loader-spawn"]
 )
 def test_a_library_reads_and_writes_the_same_data_by_url_and_by_mount(team, library):
     team.exchange(library)
