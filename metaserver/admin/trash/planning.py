@@ -129,6 +129,7 @@ class Plan:
         self._taken: dict[tuple[int, bytes], int] = {}  # the index of the move that takes a name
         self._links: set[tuple[int, Place]] = set()  # the planned names of files that have several
         self._filled: set[int] = set()
+        self._secret: set[int] = set()  # the filled directories that the user may not list, and those below them
         self._is_as_open: dict[tuple[int, int], bool] = {}  # caches _is_reached_from
         self._work: deque[tuple[list[_Source], Target]] = deque()
 
@@ -155,7 +156,7 @@ class Plan:
                 continue  # a path that was requested later has taken the name
             if self._may_link(link):
                 self.links.append(link)
-            elif self._may_know(link.removed, link.place.directory):
+            elif self._may_know(link.place.directory, link.removed.remover):
                 self.lost_links.append(link.place)
             else:
                 self.is_incomplete = True
@@ -182,8 +183,11 @@ class Plan:
         return is_as_closed and rights.may_take(holder, file) and rights.permits(into, WRITE | EXEC)
 
     def _would_reveal(self, file: Inode, holder: Inode) -> bool:
-        """Whether a link in `holder` would show a file that may have changed since, and has only more private names."""
-        removed = self._removed_links.of_file.get(file.ino, [])[-_NAMES_MAX:]
+        """Whether a link in `holder` would show a file that has only more private names.
+
+        Former names count only for a file that comes back too, unchanged. A live one may still be written in private.
+        """
+        removed = self._removed_links.of_file.get(file.ino, [])[-_NAMES_MAX:] if file.ino in self._targets else []
         former = [link.directory for link in removed if link.removed_ns >= file.ctime_ns]
         present = [trash.former_parent(self._txn, file)] if file.flags & TRASHED else ancestors.parents_of(self._txn, file)
         return not any(self._is_reached_from(holder.ino, ino) for ino in chain(former, islice(present, _NAMES_MAX)))
@@ -241,6 +245,7 @@ class Plan:
         """Plan the contents of a directory."""
         sources = [source for source in sources if source.ino not in self._filled]
         self._filled.update(source.ino for source in sources)
+        self._secret.update(source.ino for source in sources if self._is_secret(source.ino))
         newest: dict[bytes, _Candidate] = {}
         async for name, candidate in paced(pair for source in sources for pair in self._candidates(source)):
             if name not in newest or newest[name].rank < candidate.rank:
@@ -259,8 +264,12 @@ class Plan:
         """Plan the removed hard links of a directory, and drop the older candidates for their names."""
         txn, removal = self._txn, budgets.find(self._txn, source.ino)
         if source.ino in self._removed_links.unknown:
-            self.lost_links.append(Place(source.ino, UNKNOWN))
-            self.may_lack_links = True
+            # A live directory has no removal whose way could be compared.
+            if self._may_know(source.ino) if source.is_removed else source.ino not in self._secret:
+                self.lost_links.append(Place(source.ino, UNKNOWN))
+                self.may_lack_links = True
+            else:
+                self.is_incomplete = True
         self.may_lack_links |= removal is not None and removal.origin is None  # 0.5.0 has removed it, or it comes from a dump
         links = {link.name: link async for link in paced(self._removed_links.of_directory.get(source.ino, ()))}
         async for name, link in paced(links.items()):
@@ -270,15 +279,19 @@ class Plan:
             newest.pop(name, None)
             if (present := self._present(target, name)) is None:
                 self.links.append(Link(link, target, Place(source.ino, name)))
-            elif present.ino != link.ino and target.after is None and self._may_know(link, source.ino):
+            elif present.ino != link.ino and target.after is None and self._may_know(source.ino, link.remover):
                 self.skipped.append(Place(source.ino, name))
 
-    def _may_know(self, link: RemovedLink, old_place: int) -> bool:
-        """Whether the user may learn the name of a removed link."""
+    def _may_know(self, old_place: int, remover: int | None = None) -> bool:
+        """Whether the user may learn the path of a link that was removed from a filled directory."""
         rights, holder = self._rights, find(self._txn, old_place)
-        return rights.cred.uid in (0, link.remover) or (
-            holder is not None and rights.may_list(holder) and rights.has_same_way(holder)
+        return rights.cred.uid in (0, remover) or (
+            holder is not None and old_place not in self._secret and rights.has_same_way(holder)
         )
+
+    def _is_secret(self, ino: int) -> bool:
+        inode = find(self._txn, ino)
+        return inode is None or not self._rights.may_list(inode) or trash.former_parent(self._txn, inode) in self._secret
 
     def _is_descended(self, source: _Source) -> bool:
         """Whether the subdirectories that stay in a directory get their files back. Their names may be secret."""

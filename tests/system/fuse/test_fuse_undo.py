@@ -272,8 +272,15 @@ def test_a_hard_link_shows_nothing_that_was_written_in_private(team: Path, remov
     sh(ALICE, team, "mkdir -p d/open d/private; chmod 700 d/private; echo 1 > d/private/f; ln d/private/f d/open/link")
     sh(ALICE, team, f"rm d/open/link; {'echo secret > d/private/f;' * is_changed} rm -r {removed}")
     done = keelfs_as(ALICE, "trash", "restore", team, removed, check=False)
-    is_safe = not is_changed and removed != "d"  # its own removal changes the file too
-    assert (done.returncode, os.listdir(team / "d/open")) == ((0, ["link"]) if is_safe else (3, []))
+    assert (done.returncode, os.listdir(team / "d/open")) == (3, [])
+
+
+@full
+def test_a_file_that_was_moved_to_a_private_place_by_a_hard_link_stays_private(team: Path) -> None:
+    """Regression: the link came back, and showed the later edits."""
+    sh(ALICE, team, "mkdir d private; chmod 700 private; touch d/f d/other; ln d/f private/f; rm d/f d/other")
+    done = keelfs("trash", "restore", team, "d", check=False)
+    assert (done.returncode, "d/f was a hard link" in done.stderr, os.listdir(team / "d")) == (3, True, ["other"])
 
 
 @full

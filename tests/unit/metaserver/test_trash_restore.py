@@ -268,6 +268,20 @@ async def test_hard_links_come_back_or_the_reply_says_that_it_cannot_tell(tmp_pa
         assert reply.lost_link_paths == [b"a/?"] * (not changelog_bytes)
 
 
+@pytest.mark.parametrize(("path", "mode"), [(b"a/b", 0o755), (b"a/b", 0o700), (b"a/b/c", 0o700)])
+async def test_unknown_hard_links_reveal_nothing_of_a_closed_directory(tmp_path, path, mode):
+    async with scene_in(tmp_path, changelog_bytes=0) as scene:
+        for name, bits in ((b"top", 0o777), (b"top/a", 0o777), (b"top/a/b", mode), (b"top/a/b/c", 0o755)):
+            ino_of(await scene.peer.change(mkdir=pb.MkDir(**scene.place(name), mode=bits)))
+        await scene.make(file := b"top/" + path + b"/f1")
+        ino_of(await scene.peer.change(link=pb.Link(ino=scene.live()[file], **scene.place(file + b"2"))))
+        await scene.rm_r(b"top/a")
+        request = admin_pb2.RestoreRemovedRequest(paths=[b"top/a"], user={"uid": 1000, "gid": 1000})
+        await scene.peer.read(admin_call=pb.AdminCall(method="RestoreRemoved", request=request.SerializeToString()))
+        reply = admin_pb2.RestoreRemovedReply.FromString((await scene.peer.read(admin_call=pb.AdminCall())).data)
+        assert (reply.lost_link_paths, reply.is_incomplete) == (([b"top/a/b/?"], False) if mode == 0o755 else ([], True))
+
+
 async def test_a_tree_without_hard_links_needs_no_changelog(tmp_path, monkeypatch):
     async with scene_in(tmp_path) as scene:
         await scene.make(b"a", b"a/f")
