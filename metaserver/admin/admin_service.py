@@ -503,6 +503,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._collect_journals(request.volume, call)
         inode, scope = self._visible_inode(request, call)
         leader_state = self._leader_state()
-        if request.for_token and not isinstance(leader_state, MirrorState) and note_tenant.unmarked(self._txn, inode.ino):
-            await leader_state.writes.call(ops.NoteTenant(inode.ino), by=call.identity)
+        is_noted = request.for_token and call.may_sign_tokens and not isinstance(leader_state, MirrorState)
+        if is_noted and note_tenant.unmarked(self._txn, inode.ino):
+            require_success(await leader_state.writes.call(ops.NoteTenant(inode.ino), by=call.identity))
         return await inode_info.described(self._txn, inode, leader_state, scope)

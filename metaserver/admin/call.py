@@ -37,6 +37,12 @@ class Call:
     _interruption: Denied | AdminError | None = None
     _scope: asyncio.Timeout | None = None  # set while the call may be cancelled
 
+    @property
+    def may_sign_tokens(self) -> bool:
+        """Whether the caller could create a usable token. That needs the key of an administrator or of a mount grant."""
+        has_key = self.caller.dashboard is None and not (self.tenant is not None and self.tenant.is_session)
+        return has_key and self.role in (Role.ADMIN, Role.MOUNT)
+
     @contextlib.asynccontextmanager
     async def interruptible(self) -> AsyncIterator[None]:
         """Run a block that `interrupt` can end."""

@@ -32,7 +32,8 @@ BARRED: Final = 1 << 28
 TENANT: Final = 1 << 27
 #: A directory that has lost a hard link, which the trash does not keep. Not a kernel flag.
 LOST_LINKS: Final = 1 << 26
-#: These describe a directory's past for restores from the trash. Nothing clears them, and copies and comparisons omit them.
+#: These describe a directory's past for restores from the trash. Nothing clears them. Clones and comparisons omit them.
+#: Dumps keep them, because a dump may have the trash too.
 PAST: Final = TENANT | LOST_LINKS
 #: Inodes with these flags are not charged to their owner and group.
 UNOWNED: Final = TRASH | TRASHED

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import json
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
+from keelfs.client.attr import Attr
 from keelfs.core.access.grant import Mode, Role
+from keelfs.core.entry import Result
+from keelfs.core.inode.inode_flags import TENANT
 from keelfs.metaserver.admin import call_rules, gate
 from keelfs.protos import meta_pb2
 from keelfs.protos.admin_pb2 import Overhead, Quota, StatusReply
@@ -192,6 +197,16 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_backup_schedu
         assert is_denied(await call("Admin.ListGrants", name="mount"))
         for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):
             assert is_denied(await call("Admin.SetVolume", name="vol", settings_json=json.dumps(changes)))
+
+
+async def test_only_who_can_sign_a_token_marks_its_directory_and_learns_of_a_failure(site, monkeypatch):
+    async with admin_connection(site.client("mirror")) as mirror, admin_connection(site.client("mount")) as mount:
+        with monkeypatch.context() as patch:
+            patch.setattr(type(site.server.leader_state.writes), "call", AsyncMock(return_value=Result(errno.EROFS, "fenced")))
+            assert isinstance(await mount("Admin.InodeInfo", **OWN, for_token=True), Failure)
+        for call, flags in ((mirror, 0), (mount, TENANT)):
+            await call.ok("Admin.InodeInfo", **OWN, for_token=True)
+            assert Attr((await call.ok("Admin.InodeInfo", **OWN)).attr).inode_flags == flags
 
 
 def test_an_operator_sees_no_file_names_in_the_result_of_a_rehearsal():
