@@ -20,9 +20,9 @@ from tests.kit.examples.comparison import ELISION
 from tests.kit.examples.reader import REFRESH
 from tests.kit.real.releases import FIRST
 from tests.kit.real.zygote import zygote
-from tests.system.test_docs_examples import follow_first_guides, follow_page, follow_policies
+from tests.system.docs_machine import TIMEOUT_S, follow_first_guides, follow_page, follow_policies
 
-pytestmark = [pytest.mark.full, pytest.mark.needs("fuse", "history"), pytest.mark.timeout(510)]
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse", "history"), pytest.mark.timeout(TIMEOUT_S + 30)]
 
 POLICIES = "docs/guides/policies.md"
 

@@ -16,7 +16,7 @@ from tests.formats.old_programs import OldProgram
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.release_sites import Site
 from tests.kit.real.releases import FIRST, ROOT, unpack
-from tests.system.cluster.test_upgrade_from_withdrawn import bytes_in, fill, last_change, tree
+from tests.system.cluster.old_data import bytes_in, fill, last_change, tree
 
 pytestmark = [pytest.mark.full, pytest.mark.needs("fuse"), pytest.mark.timeout(600)]
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import random
 import shutil
 import signal
-import stat
-import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,41 +15,30 @@ from pathlib import Path
 import pytest
 
 from jepsen.programs import ProgramError
-from keelfs.admin.node import group_directory, local_plan, processes
+from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.node_directory import mirror_source, state_index
 from keelfs.core import codec, keys
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import HardStateFile
-from keelfs.raft.log.identity import load_identity
-from keelfs.raft.log.record import DATA
-from keelfs.raft.log.recovery import read_entries
 from tests.kit.needs import require
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.release_sites import Site, await_mirror
 from tests.kit.real.releases import ROOT, WITHDRAWN, running, unpack
 from tests.kit.waiting import wait_for
 from tests.system.cli.local_cluster import LocalCluster
+from tests.system.cluster.old_data import ACL, bytes_in, fill, last_change, tree
 
 pytestmark = pytest.mark.full
 
 ADVICE = "see 'From 0.4.0' in `keelfs manual operations/upgrade`"
-#: user::rwx user:1001:r-x group::r-x mask::r-x other::---
-ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 1001, 4, 5, -1, 16, 5, -1, 32, 0, -1)
 ATTEMPTS = 30
-SIZES = {"empty": 0, "inline": 100, "block": 300_000, "large": 9_000_000}
 
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
     unpack(WITHDRAWN, directory := tmp_path_factory.mktemp("withdrawn"))
     return directory
-
-
-def last_change(directory: Path) -> int:
-    """Return the index of the last entry in a stopped node's log that is not Raft's own."""
-    entries = read_entries(RealDisk(), str(directory / "wal"), load_identity(RealDisk(), str(directory)).owner)
-    return max([entry.index for entry in entries if entry.kind == DATA], default=0)
 
 
 def stop_when_idle(source: Site, mirror: Site | None = None) -> None:
@@ -72,42 +58,6 @@ def stop_when_idle(source: Site, mirror: Site | None = None) -> None:
         wait_for(lambda: source.answer("status", source.address).get("leader"), "a leader")
         if mirror:
             await_mirror(source, mirror)
-
-
-def fill(root: Path) -> None:
-    (project := root / "project").mkdir()
-    os.setxattr(project, "system.posix_acl_access", ACL)
-    os.setxattr(project, "system.posix_acl_default", ACL)
-    for name, size in SIZES.items():
-        (project / name).write_bytes(random.Random(name).randbytes(size // 2) + b"a" * (size // 2))
-    (root / "packed").mkdir()
-    for number in range(200):
-        (root / f"packed/{number}").write_bytes(random.Random(number).randbytes(6000))
-    with open(project / "sparse", "wb") as file:
-        file.seek(70 << 20)
-        file.write(b"end")
-    os.link(project / "block", root / "second name")
-    os.symlink("project/large", root / "link")
-    os.mkfifo(root / "fifo")
-    os.setxattr(project / "inline", "user.note", b"kept")
-    (project / "removed").write_bytes(b"in the trash" * 1000)
-    (project / "removed").unlink()
-
-
-def tree(root: Path) -> dict[str, object]:
-    """Describe all files below a directory, in the order of its listings."""
-    files: dict[str, object] = {}
-    for folder, directories, names in os.walk(root):
-        files[f"listing of {Path(folder).relative_to(root)}"] = os.listdir(folder)
-        for path in [Path(folder, name) for name in (*directories, *names)]:
-            about = path.lstat()
-            content = os.readlink(path) if path.is_symlink() else ""
-            if stat.S_ISREG(about.st_mode):
-                content = hashlib.sha256(path.read_bytes()).hexdigest()
-            xattrs = {} if path.is_symlink() else {name: os.getxattr(path, name) for name in os.listxattr(path)}
-            numbers = about.st_mode, about.st_uid, about.st_gid, about.st_nlink, about.st_size, about.st_mtime_ns
-            files[str(path.relative_to(root))] = (*numbers, content, xattrs)
-    return files
 
 
 def inventory(site: Site, key: Path) -> dict[str, object]:
@@ -130,12 +80,6 @@ def without_new_keys(new: object, old: object) -> object:
     if isinstance(new, dict) and isinstance(old, dict):
         return {key: without_new_keys(value, old.get(key)) for key, value in new.items()}
     return new
-
-
-def bytes_in(directory: Path) -> dict[Path, str]:
-    """Return a digest of each file. LMDB's table of readers has no data, and every reader rewrites it."""
-    files = [path for path in directory.rglob("*") if path.is_file() and path.name != "lock.mdb"]
-    return {path: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
 def stored_format(directory: Path) -> int:
@@ -310,7 +254,8 @@ def test_keelfs_up_starts_a_node_that_has_missed_an_election_in_another_group(lo
     for attempt in range(ATTEMPTS):  # a checkpoint may happen to include the last change
         run_old(old, local, "snapshot", "create", url, f"before{attempt}")
         for group in (2, 1):
-            os.kill(processes.holder(group_directory.lock(group_directory.path(local.data("n3"), group))), signal.SIGKILL)
+            lock = group_directory.lock(group_directory.path(local.data("n3"), group))
+            os.kill(int(lock.read_text().split()[0]), signal.SIGKILL)  # `processes.holder` cannot identify 0.4.0
         run_old(old, local, "cluster", "transfer", "--group", 2)
         run_old(old, local, "snapshot", "create", url, f"after{attempt}")
         run_old(old, local, "down", local.directory)
