@@ -83,7 +83,7 @@ def _conditions(options: argparse.Namespace) -> str:
         "For the changelog, small is following one change at a time, and large is catching up.\n"
         f"A ratio above 1 means that KeelFS is faster; it is the median of {options.rounds} rounds, with their range. "
         "The CPU seconds are KeelFS's / the peer's, with the caller and MinIO.\n"
-        "KeelFS has three nodes, or one like etcd. The plain user has the mounts and KeelFS's gateways, and root the rest."
+        "KeelFS has three nodes; beside etcd, both have one. Only the mounts and KeelFS's gateways serve the plain user."
     )
 
 

@@ -99,7 +99,7 @@ def _conditions(options: argparse.Namespace, patterns: Sequence[Pattern]) -> str
     sizes = [f"{pattern.title} {pattern.amount:,.0f}{'' if pattern.counts_files else ' MB'}" for pattern in patterns]
     return (
         f"Rounds: {options.rounds}. Sizes: {'; '.join(sizes)}."
-        + (f" On etcd, JuiceFS gets {_ETCD_SHARE:.0%} of the empty and small files." if ETCD in options.systems else "")
+        + (f" On etcd, JuiceFS has {_ETCD_SHARE:.0%} as many empty and small files." if ETCD in options.systems else "")
         + (f" KeelFS is mounted with `{shlex.join(options.mount_options)}`." if options.mount_options else "")
     )
 
