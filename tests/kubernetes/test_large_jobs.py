@@ -67,4 +67,5 @@ def test_the_large_jobs_guide_works_and_an_import_survives_killed_parts(release:
     whole = shell(DESCRIBE.format("whole"))
     assert len(whole.splitlines()) == 203
     assert shell(DESCRIBE.format("killed")) == shell(DESCRIBE.format("copy")) == whole
-    follow([steps[1], clean_up], partial(in_shell, cluster.site, ""), placeholders)
+    variables = with_names(f"{{ {names}}} >/dev/null", placeholders)  # kubectl prints something else the second time
+    follow([clean_up], partial(in_shell, cluster.site, variables), placeholders)
