@@ -16,7 +16,7 @@ import pytest
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import result_of
-from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
+from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.disk.health import ERROR, DiskHealth
 from keelfs.client.blocks.disk_tier import DiskTier
@@ -144,11 +144,8 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
     await path.close()
 
 
-async def test_fetched_blocks_are_cached_on_disk_unless_the_write_queue_is_full(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_fetched_blocks_are_cached_on_disk_unless_the_write_queue_is_full(disk: Disk) -> None:
     put_keys: list[str] = []
-    monkeypatch.setattr(CacheDisk, "put", lambda _, key, **__: put_keys.append(key))
 
     async def read(fetch: Fetch) -> BlockData:
         return BlockData(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
@@ -158,9 +155,9 @@ async def test_fetched_blocks_are_cached_on_disk_unless_the_write_queue_is_full(
 
     def run(key: str, work: partial[bool]) -> Awaitable[bool | None]:
         """A cache that has nothing, and whose writes never end."""
-        if "parts" not in work.keywords:
+        if work.func == tier._load:
             return absent()
-        work(None)
+        work(SimpleNamespace(put=lambda key, parts, **_: put_keys.append(key)))
         return asyncio.get_running_loop().create_future()
 
     tier = DiskTier(SimpleNamespace(run=run), SimpleNamespace(read=read), disk.settings, BlockMemory(16 * BLOCK), LoopClock())
