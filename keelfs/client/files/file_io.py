@@ -690,7 +690,7 @@ class FileIo:
         if flags & DIRECT_IO:
             return not in_kernel.is_announced  # unlike ftruncate(2), an uncached write sends no GETXATTR
         # Here the two look the same.
-        if flags & os.O_DIRECT and size == in_kernel.likely_size and (file.stale or size != file.size):
+        if flags & os.O_DIRECT and in_kernel.is_likely_size(size, file.size) and (file.stale or size != file.size):
             return True
         # F_SETFL sets O_DIRECT without a request. But programs that write in place do repeat a size, after others have written
         # beyond it. And emptying a log must work, even if the kernel takes it for empty.

@@ -62,10 +62,11 @@ class KernelFile:
             return offset >= self.floor
         return offset == self.refused_end or self.ceiling is None or offset <= self.ceiling
 
-    @property
-    def likely_size(self) -> int:
-        """The kernel's size if it has taken the last one that it was sent, or -1 if that is unknown."""
-        return self.floor if self.floor > max(self.last_size, 0) else self.last_size
+    def is_likely_size(self, offset: int, size: int) -> bool:
+        """Like `may_have_size`, but assume that the kernel has taken the last size that it was sent."""
+        if self.ceiling is None and self.last_size < 0:  # after a takeover
+            return offset <= size
+        return offset == max(self.floor, self.last_size)
 
     def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""

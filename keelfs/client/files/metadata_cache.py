@@ -123,6 +123,9 @@ class MetadataCache:
 
     def attach_kernel(self, kernel: KernelCache) -> None:
         self.kernel, self.pages = kernel, Recent(_KERNEL_PAGES_MAX)
+        for file in self.files.values():  # from before a takeover
+            if file.opens > file.readers:
+                self.kernel_file(file)
 
     # answers
 

@@ -22,6 +22,7 @@ from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_st
 from tests.kit.outcomes import errno_of
 from tests.kit.real import mortal
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.pod_traits import Trait
 from tests.kit.waiting import wait_for
 
 
@@ -120,11 +121,11 @@ class Mortal(Held):
 
 
 @contextlib.contextmanager
-def mounted(mount: Held, *options: object, url: str = "") -> Iterator[None]:
+def mounted(mount: Held, *options: object, url: str = "", traits: Trait | None = None) -> Iterator[None]:
     cluster = mount.cluster
     cluster.mount_prefix = (sys.executable, "-P", mortal.__file__, str(mount.file)) if isinstance(mount, Mortal) else ()
     try:
-        cluster.mount(mount.name, "--state-dir", mount.state, *options, url=url)
+        cluster.mount(mount.name, "--state-dir", mount.state, *options, url=url, traits=traits)
     finally:
         cluster.mount_prefix = ()
     try:

@@ -15,6 +15,7 @@ import pytest
 from jepsen import pods
 from tests.kit.async_io import aio, io_uring
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.page_cache import reads_through_cache
 from tests.kit.real.pod_traits import Trait
 from tests.kit.waiting import wait_for
@@ -117,11 +118,48 @@ def test_a_write_that_fails_inside_the_kernel_cuts_off_nothing(paths: tuple[Path
         for count in (2, 3):
             with open(paths[1], "ab") as appender:
                 appender.write(DATA)
-            with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
-                aio("write", writer.fileno(), mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)  # nothing is mapped at that address
+            fail_inside_the_kernel(writer.fileno())
             assert paths[1].read_bytes() == count * DATA
         os.ftruncate(writer.fileno(), 2)
     assert paths[1].read_bytes() == DATA[:2]
+
+
+def fail_inside_the_kernel(fd: int) -> None:
+    with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
+        aio("write", fd, mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)  # nothing is mapped at that address
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "flags",
+    [os.O_RDWR | os.O_DIRECT, os.O_WRONLY | os.O_DIRECT, os.O_WRONLY | os.O_APPEND],
+    ids=["direct", "direct and write-only", "appender"],
+)
+def test_a_failed_write_cuts_off_nothing_after_a_takeover(cluster: Cluster, here: Path, flags: int) -> None:
+    """The new worker knows neither the kernel's size of the file, nor the requests before."""
+    (other := here / "file").write_bytes(DATA)
+    pod = Held(cluster, "held")
+    with mounted(pod, traits=Trait.UNSEEN), open(os.open(pod.path / here.name / "file", flags), "wb", 0) as writer:
+        other.write_bytes(2 * DATA)
+        pod.crash()
+        for _ in range(2):
+            fail_inside_the_kernel(writer.fileno())
+            assert other.read_bytes() == 2 * DATA
+        pod.crash()
+        os.ftruncate(writer.fileno(), 3 * len(DATA))
+        pod.crash()
+        if flags & os.O_RDWR:
+            os.fstat(writer.fileno())
+        os.ftruncate(writer.fileno(), 2)
+    assert other.read_bytes() == DATA[:2]
+
+
+def test_a_failed_direct_write_of_a_files_creator_cuts_off_nothing(paths: tuple[Path, Path]) -> None:
+    new, other = (path.with_name("new") for path in paths)
+    with open(os.open(new, os.O_CREAT | os.O_RDWR | os.O_DIRECT), "wb", buffering=0) as writer:
+        other.write_bytes(DATA)
+        fail_inside_the_kernel(writer.fileno())
+    assert other.read_bytes() == DATA
 
 
 @pytest.mark.parametrize("size", [0, len(DATA)])
@@ -131,8 +169,7 @@ def test_a_failed_direct_write_keeps_what_another_mount_has_written_in_place(pat
     with open(os.open(paths[0], access | os.O_DIRECT), "wb", buffering=0) as writer:
         paths[1].write_bytes(2 * DATA)
         for _ in range(2):
-            with pytest.raises(OSError, match=os.strerror(errno.EFAULT)):
-                aio("write", writer.fileno(), mmap.PAGESIZE, mmap.PAGESIZE, 1 << 20)
+            fail_inside_the_kernel(writer.fileno())
             assert paths[1].read_bytes() == 2 * DATA
         assert os.fstat(writer.fileno()).st_size == 2 * len(DATA)
         os.ftruncate(writer.fileno(), size)

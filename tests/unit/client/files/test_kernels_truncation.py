@@ -31,3 +31,10 @@ def test_only_the_kernels_outdated_size_is_refused_and_fstat_ends_that(ceiling: 
     assert refused(in_kernel, 300) == [200]
     in_kernel.note_sent(300)
     assert refused(in_kernel, 300) == []
+
+
+def test_after_a_takeover_a_file_can_grow_at_once_and_shrink_after_fstat() -> None:
+    in_kernel = KernelFile(MagicMock(), INO)
+    assert refused(in_kernel, 200) == [0, 100]
+    in_kernel.note_sent(200)
+    assert refused(in_kernel, 200) == []
