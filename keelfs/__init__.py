@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from keelfs.api.volume import Volume
 
 __all__ = ["AsyncVolume", "Volume", "__version__"]
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _LAZY = {"AsyncVolume": "keelfs.api.async_volume", "Volume": "keelfs.api.volume"}
 

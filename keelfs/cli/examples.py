@@ -132,7 +132,7 @@ keelfs csi setup --volume main --store s3://lab-data
 keelfs csi join keelfs-meta-0 --data /data/node --certs /certs --admin-secret /admin --record /cluster/id \
 --backup-values /backup/values.json --recovery-key /recovery/recovery.key --site-values /site/values.json \
 --other-sites /other-sites/sites --name-file /tmp/node-name
-keelfs csi webhook --image registry.example.org/keelfs:0.5.0
+keelfs csi webhook --image registry.example.org/keelfs:0.6.0
 keelfs csi mounter results dataset:ro
 keelfs top keel://meta1 --sort written
 keelfs doctor /mnt/keel

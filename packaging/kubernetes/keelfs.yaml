@@ -206,7 +206,7 @@ data:
       "parameters": {
         "cache": "emptyDir",
         "cacheSize": "2Gi",
-        "mountImage": "localhost/keelfs:0.5.0",
+        "mountImage": "localhost/keelfs:0.6.0",
         "mountMemoryLimit": "2Gi"
       },
       "podOptions": {
@@ -544,7 +544,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -640,7 +640,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         name: check
         resources:
@@ -781,7 +781,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -1018,7 +1018,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -1108,7 +1108,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         name: join
         resources:
@@ -1194,7 +1194,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-e99d53f2
+  name: keelfs-setup-60f03dc6
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
@@ -1226,7 +1226,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.5.0
+        image: localhost/keelfs:0.6.0
         imagePullPolicy: IfNotPresent
         name: setup
         resources:
@@ -1291,7 +1291,7 @@ spec:
             envFrom:
             - secretRef:
                 name: bucket
-            image: localhost/keelfs:0.5.0
+            image: localhost/keelfs:0.6.0
             imagePullPolicy: IfNotPresent
             name: setup
             resources:
