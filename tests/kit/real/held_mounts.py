@@ -51,7 +51,7 @@ class Held:
     @property
     def holder(self) -> int:
         pid = MountRecord(self.path).pid()
-        assert pid is not None
+        assert pid, "the holder is gone or INVISIBLE"
         return pid
 
     def wait_until_serving(self, takeovers: int = 0) -> None:

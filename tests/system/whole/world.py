@@ -331,7 +331,7 @@ def _is_healthy(view: ClusterView, has_jumped: bool) -> bool:
 def _kill_groups(data: Path) -> bool:
     """Kill the servers of a node's further Raft groups. Returns whether there were any."""
     pids = local_plan.group_servers(data).values()
-    for pid in pids:
+    for pid in filter(None, pids):  # an exiting one is INVISIBLE, and kill(2) takes that for our own process group
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     return bool(pids)
