@@ -1073,10 +1073,12 @@ def replaced_object(place: Place) -> Check:
 
     def check(place: Place) -> None:
         cluster, data = place.stage.cluster, os.urandom(size)
+        store = Path(cluster.store.removeprefix("file://"))
+        earlier = set(store.rglob(f"*_{size}"))  # an encrypted object cannot be recognized by its bytes
         with (place.here / "replaced").open("wb") as file:
             file.write(data)
             os.fsync(file.fileno())
-        stored = [path for path in (cluster.home / "objects").rglob(f"*_{size}") if path.read_bytes().startswith(data)]
+        stored = set(store.rglob(f"*_{size}")) - earlier
         assert stored
         uuid = place.stage.json("volume", "show", cluster.url)["settings"]["uuid"]
         former = {path: replace_object(path, uuid) for path in stored}

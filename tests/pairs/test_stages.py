@@ -37,6 +37,7 @@ from tests.pairs.events import (
     compression,
     deep_check,
     dump_and_load,
+    exempt_open_files,
     failover,
     garbage_collection,
     killed_mount,
@@ -397,6 +398,7 @@ def test_all_features_survive_a_promotion_before_the_first_copy(home: Path) -> N
     with Stage(home) as stage:
         stage.start()
         in_use = use_all(stage)
+        exempt_open_files(stage)
         sync_file_system(*stage.tops)
         expected = {place.name: comparable_tree(place.here) for place, _ in in_use}
         snapshots_before = snapshot_trees(stage.tops[1])

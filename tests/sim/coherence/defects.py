@@ -77,7 +77,7 @@ def charges_half() -> None:
 
 def recalls_no_reservations() -> None:
     """The leader refuses a write without asking other mounts for their unused reservations."""
-    patch(Reservations, _others_may_return=lambda *_: False)
+    patch(Reservations, _ask_to_return=lambda *_: [])
 
 
 def keeps_dead_reservations() -> None:

@@ -145,11 +145,13 @@ def test_a_mirror_refuses_a_source_that_was_restored_without_a_loss(two: Sites) 
         client.flush_backups(whole_log=True)
     east.lose_disks()
     east.take_ticket()
-    east.start()
+    with pytest.raises(ClientError, match="may have been promoted meanwhile"):
+        east.start()
     west.start()
     with west.admin() as client:
         wait_for(lambda: client.mirror_status().needs_copy, "the refusal")
         assert "which was restored or recovered" in client.mirror_status().trouble
+    east.job()  # as Kubernetes repeats it
 
 
 @pytest.mark.full

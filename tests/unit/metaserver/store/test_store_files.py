@@ -180,14 +180,15 @@ def test_a_half_created_store_is_discarded_at_the_next_open(tmp_path: Path) -> N
 @pytest.mark.full
 def test_opening_an_lmdb_store_twice_fails_and_names_the_process_that_holds_it(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path)
-    with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
-        LmdbStore.open(tmp_path)
     script = (
         "import sys, pathlib; from keelfs.metaserver.store.lmdb_store import LmdbStore as S; S.open(pathlib.Path(sys.argv[1]))"
     )
     other = subprocess.run([sys.executable, "-c", script, str(tmp_path)], capture_output=True, text=True, check=False)
     assert other.returncode == 1
     assert f"StoreBusy: {tmp_path} is in use by process {os.getpid()}" in other.stderr
+    # This comes last, because closing any descriptor of the file ends the record lock that names this process (fcntl(2)).
+    with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
+        LmdbStore.open(tmp_path)
     store.close()
     LmdbStore.open(tmp_path).close()
 
