@@ -688,7 +688,8 @@ class FileIo:
         if not in_kernel.may_have_size(size, file.size):
             return False
         if flags & DIRECT_IO:
-            return not in_kernel.is_announced  # unlike ftruncate(2), an uncached write sends no GETXATTR
+            # Unlike ftruncate(2), an uncached write sends no GETXATTR. But a program may have sent one itself.
+            return has_failed_write or not in_kernel.is_announced
         # Here the two look the same.
         if flags & os.O_DIRECT and in_kernel.is_likely_size(size, file.size) and (file.stale or size != file.size):
             return True

@@ -1,4 +1,4 @@
-"""Which truncations through a cached O_DIRECT descriptor are refused, if the mount cannot see the program."""
+"""Which truncations through an O_DIRECT descriptor are refused, if the mount cannot see the program."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.kernel_file import KernelFile
-from keelfs.client.files.open_files import Handles
+from keelfs.client.files.open_files import DIRECT_IO, Handles
 
 INO = 7
 
@@ -38,3 +38,10 @@ def test_after_a_takeover_a_file_can_grow_at_once_and_shrink_after_fstat() -> No
     assert refused(in_kernel, 200) == [0, 100]
     in_kernel.note_sent(200)
     assert refused(in_kernel, 200) == []
+
+
+@pytest.mark.parametrize("has_failed_write", [False, True])
+def test_a_programs_own_getxattr_does_not_hide_a_failed_write(has_failed_write: bool) -> None:
+    file = MagicMock(size=200, in_kernel=KernelFile(MagicMock(), INO, ceiling=100, is_announced=True))
+    fh = Handles().open_file(MagicMock(), os.O_WRONLY | os.O_DIRECT | DIRECT_IO)
+    assert FileIo.may_be_kernels_truncation(MagicMock(_files={INO: file}), INO, fh, 100, has_failed_write) == has_failed_write
