@@ -166,6 +166,12 @@ def promote_mirror_that_is_behind(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.25)
 def restore_earlier_state(step: Step) -> None:
+    """Restore the cluster to an earlier time, and then claim its volumes.
+
+    Without the claim, the hold after a start would keep all old objects for longer than a run lasts, and so hide whether the
+    backups of the lost changes keep theirs.
+    """
+
     def mark() -> Callable[[], None]:
         marked_time = datetime.fromtimestamp(step.model.ages.now_ns() / 1e9, UTC).isoformat()
 
@@ -179,6 +185,8 @@ def restore_earlier_state(step: Step) -> None:
     if step.model.has_future_log:  # `--until` would stop at the jump. A restored cluster starts a new log
         lose_servers(step)
     _go_back(step, mark, keeps_changelog=False)
+    for volume in VOLUMES:
+        step.command("volume", "claim", step.world.cluster.url_of(volume))
 
 
 @verb(Kind.ALONE, weight=0.25)
