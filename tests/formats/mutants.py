@@ -37,7 +37,7 @@ EXEMPT = {
         *("keelfs/client/", "raft/peer/peer_wire.py", "raft/peer/peer_connection.py"),
         *(f"keelfs/{folder}/" for folder in ("admin/doctor", "admin/fsck", "admin/mounting", "base", "fsspec", "gateway")),
         *(f"metaserver/{folder}/" for folder in ("port", "serving", "session")),
-        *("keelfs/objects/cloud/gcs.py", "keelfs/objects/garbage.py", "protos/attr_layout.py:STAMPED:", "protos/framing.py"),
+        *("keelfs/objects/garbage.py", "protos/attr_layout.py:STAMPED:", "protos/framing.py"),
         *("metaserver/copy_guard.py:_STATX", "metaserver/data/cache_groups.py", "metaserver/mirror/source_holds.py"),
         *("metaserver/replica/state_reader.py", "metaserver/store/spool.py", "metaserver/admin/forwarding.py"),
     ),
