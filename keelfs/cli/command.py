@@ -81,7 +81,8 @@ class Command(TyperCommand):
         except Exception as error:  # typer does not export the class of its usage errors
             if getattr(error, "exit_code", None) == ExitCode.USAGE:
                 vars(error)["exit_code"] = int(self.usage_code)
-                vars(error)["message"] = vars(error)["message"].removeprefix("Value error, ")  # typer gets that from pydantic
+            if isinstance(error, typer.BadParameter):
+                error.message = error.message.removeprefix("Value error, ")  # typer gets that from pydantic
             raise
 
     def invoke(self, ctx: Any) -> Any:
