@@ -271,7 +271,7 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_
             wire.encode_error(stream.frame, request.id, error)
             return None
         raise
-    has_chunk = message.first_chunk and not query.authority.writing_of(stream, inode.ino)  # its open must ask
+    has_chunk = message.first_chunk and not _may_be_changing(query, stream, inode.ino)
     chunk = first_chunk(query.txn, inode) if has_chunk and files_with_chunks(query.txn, parent, [inode]) else b""
     cookie = dentry.cookie if message.cookie and (dentry := find_entry(query.txn, parent, name)) else 0
     if message.hold:
@@ -281,6 +281,12 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_
     if stream.previews and query.interest.is_crowded(inode, session.id):
         response.crowded = True
     return len(chunk) or None
+
+
+def _may_be_changing(query: Queries, stream: Stream, ino: int) -> bool:
+    """Whether a file's open must ask for its writers, which a mount would not do if it had the chunk map."""
+    writing = query.authority.writing_of(stream, ino)
+    return bool(query.interest.may_change.get(ino) if writing is None else writing)
 
 
 def _is_removed(query: Queries, inode: Inode) -> bool:
@@ -344,7 +350,7 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta
         page, response.next_name = name_order.page(query.txn, directory, unlisted, message.from_name, key.limit, message.attrs)
         linked, size = add_page(query.txn, response, page, hidden_among)
     elif message.first_chunks and message.attrs:
-        linked, size = query.pages.answer_with_chunks(response, key, hidden_among, partial(query.authority.writing_of, stream))
+        linked, size = query.pages.answer_with_chunks(response, key, hidden_among, partial(_may_be_changing, query, stream))
     else:
         linked, size = query.pages.answer(response, key, message.packed_limit, hidden_among)
     interest.saw_listing(stream, ino, linked)

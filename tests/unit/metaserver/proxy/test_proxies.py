@@ -36,6 +36,19 @@ async def test_a_follower_redirects_clients_that_do_not_accept_a_proxy(site: Sit
     assert (refused.value.end.reason, refused.value.end.leader) == ("not-leader", site.leader.listen)
 
 
+async def test_a_proxy_sends_no_chunk_map_of_a_log_so_that_its_open_asks_the_leader(site: Site) -> None:
+    """Regression: the mount opened the log unasked, and read it through the page cache."""
+    writer, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    for name in (b"data", b"log"):
+        ino = ino_of(await writer.create(name))
+        number = (await writer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
+        commit = pb.CommitSlices(ino=ino, append=name == b"log", slices=[pb.NewSlice(slice=number, size=1, len=1, data=b"x")])
+        assert not (await writer.change(commit_slices=commit)).errno
+    found = [await reader.read(lookup=pb.Lookup(parent=reader.root, name=name, first_chunk=True)) for name in (b"data", b"log")]
+    listed = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True, first_chunks=True, limit=10))
+    assert [bool(each.first_chunk) for each in (*found, *listed.entries)] == 2 * [True, False]
+
+
 @pytest.mark.full
 async def test_reads_and_renewals_at_a_proxy_need_one_shared_lease_per_directory(
     site: Site, monkeypatch: pytest.MonkeyPatch
