@@ -21,6 +21,7 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.base.clock import Alarm
 from keelfs.base.errors import FsError, Refusal
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, is_named, size_of, version_of
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import cred_of
@@ -214,9 +215,16 @@ class FileTable:
         handle.set_appending(False)
         if not file.unclosed_appenders:
             self._writers.end(file)
-        if handle.losses == file.losses and (not file.dirty or file.unlinked):
-            return self._closing(file, handle)
-        return self._publish_closed(file, handle)
+        is_stored = handle.losses == file.losses and (not file.dirty or file.unlinked)
+        waiting = self._closing(file, handle) if is_stored else self._publish_closed(file, handle)
+        return self._renew_after(waiting, handle) if file.appenders else waiting
+
+    async def _renew_after(self, closing: Awaitable[None] | None, handle: Handle) -> None:
+        try:
+            await result_of(closing)
+        finally:
+            self._writers.renew_later(handle.file, has_duplicates=handle.was_closed)
+            handle.was_closed = True
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
         await file.flush(handle)

@@ -110,6 +110,7 @@ class OpenFile:
     doubted_writers: dict[int, int] | None = None
     refusal: Refusal | None = None  # the error of the last flush through a handle, until the next write
     _lock: asyncio.Lock | None = field(default=None, init=False)
+    _order: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 
     @property
@@ -150,6 +151,13 @@ class OpenFile:
         if self._lock is None:
             self._lock = asyncio.Lock()
         return self._lock
+
+    @property
+    def write_order(self) -> asyncio.Lock:
+        """The lock that keeps waiting writes in order. Unlike with `exclusive`, its holder may wait for a READ."""
+        if self._order is None:
+            self._order = asyncio.Lock()
+        return self._order
 
     @property
     def busy(self) -> bool:
@@ -334,11 +342,12 @@ class Handle:
     - `fenced`: writes are refused, because a lock or data of this handle may be lost.
     - `is_reader`: the handle counts in the file's `readers`.
     - `is_appending`: it counts in `unclosed_appenders`.
+    - `was_closed`: one of its descriptors was closed while the file had an appender.
     - `writers`: the user who has opened it, if known. Its writes count as theirs, because the kernel writes pages back without
       a user, and pyfuse3 never tells one.
     """
 
-    __slots__ = ("fenced", "file", "flags", "is_appending", "is_reader", "losses", "writable", "writers")
+    __slots__ = ("fenced", "file", "flags", "is_appending", "is_reader", "losses", "was_closed", "writable", "writers")
 
     def __init__(self, file: OpenFile, flags: int, writers: tuple[int, ...] = ()) -> None:
         self.writers = writers
@@ -349,6 +358,7 @@ class Handle:
         self.fenced = False
         self.is_reader = not self.writable
         self.is_appending = False
+        self.was_closed = False
         self._count(1)
 
     def set_appending(self, is_appending: bool) -> None:

@@ -25,8 +25,10 @@ if TYPE_CHECKING:
 APPENDS: Final = pb.WRITING_APPENDS
 IN_PLACE: Final = pb.WRITING_IN_PLACE
 NONE: Final = pb.WRITING_NONE
-#: A delayed report is sent after this time at the latest, and can come after half of it.
+#: Delayed reports are sent up to half of this time early.
 REPORT_AFTER_S: Final = 0.1
+#: How long a program may need for a CPU after its close, before the kernel can send the RELEASE.
+RELEASE_DUE_S: Final = 2.0
 FRAME_INODES_MAX: Final = 4096
 _ELSEWHERE_MAX: Final = 20_000
 
@@ -38,7 +40,7 @@ class Writers:
         self.elsewhere: Final = Recent[int, pb.Writing.ValueType](_ELSEWHERE_MAX)
         self._meta = meta
         self._reported: dict[int, pb.Writing.ValueType] = {}
-        self._delayed: dict[OpenFile, bool] = {}  # the value is whether the next tick reports the file
+        self._delayed: dict[OpenFile, int] = {}  # the number of ticks until each is reported
         self._alarm = Alarm(self._tick)
         meta.events.stream_started.subscribe(self._report_all)
 
@@ -49,16 +51,19 @@ class Writers:
             self.report(file)
         elif not file.writing:
             file.writing = IN_PLACE
-            self._delay(file)
+            self._delay(file, REPORT_AFTER_S)
 
     def end(self, file: OpenFile) -> None:
-        """Record a close. Call this before its commit, whose answer then proves that the servers have the report."""
+        """Record a close, which must then await `MetaApi.visible`."""
         file.writing = NONE
         self._delayed.pop(file, None)
         if self._reported.pop(file.ino, None):
             self._meta.report_writers(pb.Writers(ended=[file.ino]))
-        if file.appenders:
-            self._delay(file)
+            self._meta.follow_report(file.ino)
+
+    def renew_later(self, file: OpenFile, *, has_duplicates: bool) -> None:
+        """Record the answer to a close. An appender that is still there after a while is a duplicate of the closed one."""
+        self._delay(file, REPORT_AFTER_S if has_duplicates else RELEASE_DUE_S)
 
     def report(self, file: OpenFile) -> None:
         """Send a file's report now, unless the servers have it."""
@@ -75,16 +80,16 @@ class Writers:
         if file is not None and writing == APPENDS:
             file.has_other_appenders = True
 
-    def _delay(self, file: OpenFile) -> None:
-        self._delayed[file] = False
+    def _delay(self, file: OpenFile, delay_s: float) -> None:
+        self._delayed[file] = round(2 * delay_s / REPORT_AFTER_S)
         if not self._alarm.is_set:
             self._alarm.set(REPORT_AFTER_S / 2)
 
     def _tick(self) -> None:
         delayed, self._delayed = self._delayed, {}
-        for file, is_due in delayed.items():
-            if not is_due:
-                self._delayed[file] = True
+        for file, ticks in delayed.items():
+            if ticks > 1 and (file.appenders or file.writing):
+                self._delayed[file] = ticks - 1
             elif file.appenders:
                 self.begin(file, appends=True)
             else:

@@ -245,6 +245,11 @@ class MetaClient:
     def report_writers(self, writers: pb.Writers) -> None:
         self.sender.send_frame(pb.ClientFrame(writers=writers))
 
+    def follow_report(self, ino: int) -> None:
+        # A report ends with its stream. Under a lease, another mount's open waits for this stream anyway.
+        if self.connected and not self.is_leased(ino):
+            self._visibility.follow_report(ino)
+
     def hold(self, ino: int) -> None:
         self.session.hold(ino)
 

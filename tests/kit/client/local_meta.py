@@ -189,6 +189,9 @@ class LocalMeta:
     def report_writers(self, writers: pb.Writers) -> None:
         pass
 
+    def follow_report(self, ino: int) -> None:
+        pass
+
     def is_leased(self, ino: int) -> bool:
         return False
 

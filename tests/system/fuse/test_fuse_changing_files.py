@@ -8,17 +8,18 @@ import fcntl
 import mmap
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from jepsen import pods
 from tests.kit.async_io import aio, io_uring
-from tests.kit.real.cluster import Cluster
+from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.page_cache import reads_through_cache
 from tests.kit.real.pod_traits import Trait
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import let_pass, wait_for
 
 DATA = os.urandom(8192)
 
@@ -50,6 +51,22 @@ def test_a_log_bypasses_the_cache_until_its_appender_has_closed_it(paths: tuple[
         assert not reads_through_cache(paths[0])
     assert reads_through_cache(paths[0])
     assert mapped(paths[0]) == 2 * DATA
+
+
+def test_a_close_returns_only_when_the_servers_know_that_the_appends_have_ended(
+    cluster: Cluster, paths: tuple[Path, Path]
+) -> None:
+    """Regression: after an fsync it waited for nothing, so the next reader elsewhere could still be uncached."""
+    with open(paths[1], "ab", buffering=0) as log, ThreadPoolExecutor(1) as thread:
+        log.write(DATA)
+        os.fsync(log)
+        assert not reads_through_cache(paths[0])
+        with frozen(cluster.server.pid):
+            closing = thread.submit(log.close)
+            let_pass(0.1, "a close that does not wait would return")
+            assert not closing.done()
+        closing.result()
+    assert reads_through_cache(paths[0])
 
 
 def test_a_log_bypasses_the_cache_while_one_of_its_appenders_remains(paths: tuple[Path, Path]) -> None:

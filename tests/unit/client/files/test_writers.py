@@ -48,8 +48,17 @@ async def test_a_close_ends_the_report_and_a_remaining_appender_renews_it(mount:
     mount.file.appenders = 1
     mount.writers.begin(mount.file, appends=True)
     mount.writers.end(mount.file)
+    mount.writers.renew_later(mount.file, has_duplicates=True)
     assert mount.reports == [pb.Writers(appending=[INO]), pb.Writers(ended=[INO])]
     await until(lambda: mount.reports[2:] == [pb.Writers(appending=[INO])])
+
+
+async def test_the_first_close_of_an_appender_leaves_time_for_its_release(mount: Mount) -> None:
+    """Regression: on a busy machine, the report came back before the release, and ended only after the close had returned."""
+    mount.file.appenders = 1
+    mount.writers.renew_later(mount.file, has_duplicates=False)
+    await let_pass_async(0.01, "the report of a duplicate would be due")
+    assert mount.reports == []
 
 
 async def test_a_new_stream_gets_the_reports_again(mount: Mount) -> None:
