@@ -1,8 +1,8 @@
 """Programs on several kinds of mount append to one log, follow it and truncate it, on a busy machine.
 
 Every byte that is read was written there, no append is torn or lost, and no call fails. The one exception: if a mount cannot
-reset sizes, a read through a descriptor that must keep the page cache may fail. That is one from before the first writer, or
-one that was opened for writing without O_APPEND. `make shared-logs` runs this for longer.
+reset sizes, a read through a descriptor that must keep the page cache may fail. That is one from before the first stored
+append, or one that was opened for writing without O_APPEND. `make shared-logs` runs this for longer.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ class Appender(NamedTuple):
     fsync_share: float
     reopen_share: float  # 1 is like the shell's >>
     read_share: float  # it reads through the same descriptor
+    stores_first: bool = False  # it calls fsync after its first record
 
 
 class Follower(NamedTuple):
@@ -61,8 +62,9 @@ def random_plan(seed: int, kind: str) -> Plan:
     rng = random.Random(f"{seed} {kind}")
     mounts = [kind, *rng.sample([other for other in KINDS if other != kind], rng.choice([0, 1, 1, 1, 1, 2, 2, 2]))]
     appenders = [_appender(rng, rng.choice(mounts)) for _ in range(rng.randint(2, 4))]
-    if "sidecar" in mounts:  # a reader that came between two appenders would be an early one, which may get errors there
-        appenders[0] = appenders[0]._replace(reopen_share=0)
+    # A reader may get errors there if it comes between two appenders, or before its mount can know of the first.
+    if "sidecar" in mounts:
+        appenders[0] = appenders[0]._replace(reopen_share=0, stores_first=True)
     followers = [_follower(rng, kind, is_early) for is_early in (True, False)]
     followers += [_follower(rng, rng.choice(mounts), rng.random() < 0.5) for _ in range(rng.randint(1, 3))]
     calls = rng.choices(["ftruncate", "truncate", "O_TRUNC"], k=rng.choice([0, 2, 4, 8]))

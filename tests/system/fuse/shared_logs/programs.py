@@ -95,10 +95,10 @@ class Program:
                     size = self._rng.choice(how.sizes) if written < _WRITER_BYTES_MAX else min(how.sizes)
                     self._write(fd, writer, size, how.via)
                     written += size
-                    self.is_ready.set()
-                    if self._rng.random() < how.fsync_share:
+                    if self._rng.random() < how.fsync_share or (how.stores_first and not self.is_ready):
                         c_call("fsync", fd)
                         self._note_stored()
+                    self.is_ready.set()
                     if self._rng.random() < how.read_share:
                         with self._excusing(may_fail):
                             self._read(fd, self._near(_size(fd)), 8192, "p")
