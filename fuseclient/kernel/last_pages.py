@@ -84,6 +84,7 @@ class FollowedFile:
     lowerings: int = 0  # the child processes that are lowering the size
     largest_sent: int = 0  # since the last of them has started
     exposure: asyncio.Future[None] | None = None  # the end of a cached append during which the size may have been raised
+    late_cut: asyncio.Future[None] | None = None  # the end of a cut that a write could not wait for
 
     @property
     def running_write(self) -> AnsweredWrite | None:
@@ -123,8 +124,9 @@ class LastPages:
         return any(offset in read for read in self.reads_of(ino))
 
     def require_unexposed(self, ino: int) -> None:
-        """Refuse a READ of pages into which a running append may yet copy its data, below the kernel's size."""
-        if (file := self.files.get(ino)) is not None and file.exposure is not None and not file.exposure.done():
+        """Refuse a READ of pages below the kernel's size that a running append may yet fill, or a thread may yet clear."""
+        file = self.files.get(ino)
+        if file is not None and any(end is not None and not end.done() for end in (file.exposure, file.late_cut)):
             raise refusal()
 
     def note_request(self, ino: int, pid: int, fh: int) -> Awaitable[None] | None:
@@ -150,6 +152,8 @@ class LastPages:
                 self._end_cut(file, cut)
             else:
                 cut.has_met_read = offset <= cut.size < offset + size
+        if cut is not None and pid:  # this thread has got past its answer
+            cut.threads.pop(pid, None)
 
     def note_reader(self, ino: int, pid: int, fh: int) -> None:
         """Record an answer after which a reader takes pages."""
@@ -177,7 +181,7 @@ class LastPages:
         if (file := self.files.get(ino)) is None:
             return None
         if not locks_inode:
-            if file.lowerings or self._ends.is_deferred(ino):
+            if self._is_lowering(ino, file):
                 return partial(asyncio.sleep, POLL_S)
             if file.cut is not None and file.cut.size < size:
                 return partial(self._settle, ino, file, file.cut)
@@ -185,6 +189,19 @@ class LastPages:
         file.largest_sent = max(file.largest_sent, size)
         below = {start: padding for start, padding in file.padded.items() if start < size}
         return partial(self._clear, ino, file, below) if below else None
+
+    def has_cut_below(self, ino: int, size: int) -> bool:
+        return (file := self.files.get(ino)) is not None and file.cut is not None and file.cut.size < size
+
+    async def wait_for_cut(self, ino: int, size: int) -> None:
+        """Do the part of `wait_for_size` that may have to wait for a READ. It leaves the ceiling as it is."""
+        while self.has_cut_below(ino, size):
+            file = self.files[ino]
+            assert file.cut is not None
+            await (asyncio.sleep(POLL_S) if self._is_lowering(ino, file) else self._settle(ino, file, file.cut))
+
+    def _is_lowering(self, ino: int, file: FollowedFile) -> bool:
+        return bool(file.lowerings) or self._ends.is_deferred(ino)
 
     async def wait_for_size(self, ino: int, size: int, *, locks_inode: bool = False) -> None:
         """Wait until `before_size` returns None. The caller must send the size without another wait."""
@@ -247,7 +264,7 @@ class LastPages:
                 file.cut.threads.pop(file.cut.locker, None)
                 file.cut.locker = 0
 
-    def drop_beside_write(self, ino: int, last_byte: int, drop: Callable[[int, int, int], None]) -> None:
+    def drop_beside_write(self, ino: int, last_byte: int, drop: Callable[[int, int, int], object]) -> None:
         """Drop the padding in the last page of a cached WRITE with `drop`, which does not wait for a page that is locked."""
         file, page = self.files[ino], last_byte - last_byte % PAGE_BYTES
         if file.cut is not None and file.cut.may_lower and file.locked_byte != last_byte:
@@ -266,6 +283,8 @@ class LastPages:
         has_met_read = cut.has_met_read or self.is_read(ino, cut.size)
         while cut.threads and self.is_read(ino, cut.size) and (woken_s := monotonic()) < until_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
+        if woken_s >= until_s and self.has_write(ino):  # the READ may be waiting for the rest of that append
+            file.late_cut = asyncio.ensure_future(self._outlast_read(ino, cut.size))
         if began.may_lower:
             await self._drop_beyond(ino, file, began.size)  # this wakes the readers that wait for pages
         woken_s = max(woken_s, *file.threads.values(), 0.0)
@@ -280,6 +299,11 @@ class LastPages:
                 padding.is_dropped = True
         if file.cut is cut and (cut.size, cut.threads, cut.may_lower) == (began.size, began.threads, began.may_lower):
             self._end_cut(file, cut)
+
+    async def _outlast_read(self, ino: int, offset: int) -> None:
+        while self.is_read(ino, offset):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        await asyncio.sleep(DEFER_S)
 
     def _end_cut(self, file: FollowedFile, cut: _Cut) -> None:
         file.cut = None

@@ -159,8 +159,14 @@ class KernelFiles(Protocol):
     def is_behind(self, ino: int, size: int) -> bool:
         """Whether a file is followed, and `raise_size` has not given the kernel this size."""
 
-    def may_wait_for_read(self, ino: int, end: int) -> bool:
-        """Whether the append that has ended at `end`, or the next one, may be waiting for a page that a READ has locked."""
+    def may_wait_for_read(self, ino: int, start: int, end: int) -> bool:
+        """Whether the call of the append of these bytes, or the next call, may be waiting for a page that a READ has locked."""
+
+    def has_cut_below(self, ino: int, size: int) -> bool:
+        """Whether an earlier answer may still make a thread clear a page below this size."""
+
+    async def wait_for_cut(self, ino: int, size: int, *, is_cached: bool) -> None:
+        """Wait until that is over, for a pending WRITE that ends at `size`."""
 
     def has_write(self, ino: int) -> bool:
         """Whether a WRITE is waiting for its answer."""

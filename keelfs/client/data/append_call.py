@@ -33,7 +33,7 @@ class Appender(NamedTuple):
 
     kernel: KernelFiles
     ino: int
-    is_writing: Callable[[], bool]  # whether a WRITE has arrived that is not in the buffer yet
+    is_writing: Callable[[], bool]  # whether a WRITE is waiting for its answer
     may_wait_for_read: Callable[[], bool]  # whether a READ has locked a page that the next append needs
 
 
@@ -47,7 +47,7 @@ class AppendCall:
         self._wanted = asyncio.Event()  # likewise
         self._waiting_bytes = 0
         self._stalled_s = math.inf  # the shortest timeout of the waiting flushes
-        self._waited_s = 0.0  # the timeouts that have passed since the last append
+        self._waited_s = 0.0  # how long the program has sent nothing, at least
         self._stalled = Alarm(self._on_stall)
 
     async def close_at_end(self, stalled_s: float) -> int:
@@ -110,9 +110,9 @@ class AppendCall:
 
     def _on_stall(self) -> None:
         appender = self._appender
-        self._waited_s += self._stalled_s
-        is_slow = appender is not None and self._waited_s < STALLED_S and not appender.may_wait_for_read()
-        if is_slow or (appender is not None and appender.is_writing()):  # the latter waits for the metadata service
+        is_writing = appender is not None and appender.is_writing()  # then the program waits for the mount
+        self._waited_s = -self._stalled_s if is_writing else self._waited_s + self._stalled_s
+        if is_writing or (appender is not None and self._waited_s < STALLED_S and not appender.may_wait_for_read()):
             self._stalled.set(self._stalled_s)
         else:
             self.end()

@@ -35,7 +35,7 @@ from keelfs.client.files import page_faults
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
-from keelfs.client.files.kernel_file import PAGE_BYTES, KernelFile, access_of
+from keelfs.client.files.kernel_file import PAGE_BYTES, KernelFile, access_of, may_continue
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
@@ -484,7 +484,7 @@ class FileIo:
                 # The write must wait for earlier writes, for a truncation, for the file's new size, or for a flush that
                 # separates appends from other writes. An append also waits for a reader's turn.
                 or file.queued_writes
-                or (append and file.tail_read is not None)
+                or (append and (file.tail_read is not None or _must_wait_for_cut(file, offset, count, flags)))
                 or file.busy
                 or (file.stale and self._can_refresh(append=append))
                 or file.data.needs_flush_before(place := file.data.append_at if append else offset, count, append)
@@ -541,7 +541,7 @@ class FileIo:
             in_kernel.note_append(offset, count, size, flags)
             if in_kernel.may_continue:
                 kernel, ino = in_kernel.kernel, file.ino
-                may_wait_for_read = partial(kernel.may_wait_for_read, ino, offset + count)
+                may_wait_for_read = partial(kernel.may_wait_for_read, ino, offset, offset + count)
                 appender = Appender(kernel, ino, lambda: file.queued_writes > 0 or kernel.has_write(ino), may_wait_for_read)
         waiting = file.data.write(file.data.append_at, data, kill_priv, append=True, appender=appender, writers=handle.writers)
         if offset > size and self._cache.kernel is not None:  # the kernel's size will be beyond the end of the file
@@ -568,13 +568,17 @@ class FileIo:
         try:
             handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
             self._handles.require_unfenced(fh)
-            # The lock is taken only once, which keeps the parts of a direct append in order. The kernel sends them together.
-            handle.file.queued_writes += 1
+            file = handle.file
+            file.queued_writes += 1
             try:
-                async with handle.file.exclusive:
+                # The kernel sends the parts of a direct append together. Taking each lock only once keeps them in order.
+                async with file.write_order:
+                    if file.in_kernel is not None and _must_wait_for_cut(file, offset, len(data), flags):
+                        await file.in_kernel.kernel.wait_for_cut(ino, offset + len(data), is_cached=not flags & os.O_DIRECT)
+                async with file.exclusive:
                     count, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
             finally:
-                handle.file.queued_writes -= 1
+                file.queued_writes -= 1
         finally:
             if count < len(data):
                 self._note_refused(ino, offset + count, len(data) - count, flags)
@@ -893,6 +897,16 @@ def _has_no_cached_reads(file: OpenFile) -> bool:
 def _is_at_end(file: OpenFile, offset: int) -> bool:
     """Return whether a write with O_APPEND is an append. With RWF_NOAPPEND, it is not at the kernel's end of the file."""
     return file.in_kernel is None or file.in_kernel.may_have_size(offset, file.data.size)
+
+
+def _must_wait_for_cut(file: OpenFile, offset: int, length: int, flags: int) -> bool:
+    """Return whether an append must wait before it enters the buffer, because its answer would have to wait for a READ.
+
+    Afterwards, that READ would wait for the end of the call.
+    """
+    if not (file.is_followed and flags & os.O_APPEND and may_continue(offset, length, flags)):
+        return False
+    return file.in_kernel is not None and file.in_kernel.kernel.has_cut_below(file.ino, offset + length)
 
 
 def _refusal_of_append(file: OpenFile, offset: int, length: int, flags: int) -> FsError | None:

@@ -91,7 +91,7 @@ class KernelFile:
             self.is_too_large = False
         self.caches_appends |= not flags & os.O_DIRECT
         self.appended_end, self.refused_end = offset + length, -1
-        self.may_continue = _may_continue(offset, length, flags)
+        self.may_continue = may_continue(offset, length, flags)
         self._allow(self.appended_end)
 
     def note_extended(self, end: int, size: int) -> None:
@@ -262,7 +262,7 @@ def access_of(attr: Attr) -> tuple[int, int, int]:
     return fields.mode, fields.uid, fields.gid
 
 
-def _may_continue(offset: int, length: int, flags: int) -> bool:
+def may_continue(offset: int, length: int, flags: int) -> bool:
     """Return whether another WRITE of the same system call may follow this one.
 
     A write through the page cache is split at the end of a page (fuse_fill_write_pages).

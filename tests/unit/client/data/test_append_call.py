@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
-from keelfs.client.data.append_call import WAITING_BYTES_MAX, AppendCall, Appender
+import pytest
+
+from keelfs.client.data import append_call
+from keelfs.client.data.append_call import STALLED_S, WAITING_BYTES_MAX, AppendCall, Appender
 from tests.kit.waiting import let_pass_async
 
 
@@ -111,6 +115,22 @@ async def test_a_flush_gives_up_on_a_stalled_program_but_not_on_a_slow_write() -
     assert not flush.done()
     world.is_writing = False
     assert await flush == 10
+
+
+async def test_a_program_has_not_stalled_while_its_write_waited_for_the_mount(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: that time counted, so the flush tore the call as soon as the WRITE was answered."""
+    alarm = Mock()
+    monkeypatch.setattr(append_call, "Alarm", alarm)
+    world = World()
+    ring = alarm.call_args.args[0]
+    world.may_wait_for_read, world.is_writing = False, True
+    world.append(10)
+    flush = await world.waiting_flush(STALLED_S)
+    ring()
+    world.is_writing = False
+    ring()
+    world.append(5, may_continue=False)
+    assert await flush == 15
 
 
 async def test_a_reads_flush_gives_up_early_only_if_the_read_may_block_the_program() -> None:

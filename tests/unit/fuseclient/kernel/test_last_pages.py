@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 from time import monotonic
 from unittest.mock import Mock
 
@@ -14,7 +15,7 @@ from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel import last_pages, open_inodes
 from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.last_pages import AnsweredWrite, LastPages
-from keelfs.fuseclient.kernel.negotiation import PAGE_BYTES
+from keelfs.fuseclient.kernel.negotiation import MAX_WRITE_BYTES, PAGE_BYTES
 from keelfs.fuseclient.kernel.open_inodes import OpenInodes
 from tests.kit.waiting import let_pass_async, until
 
@@ -93,6 +94,40 @@ async def test_a_larger_size_waits_for_a_thread_that_may_still_clear_the_page(wo
     world.waiting_threads.clear()
     await raising
     assert world.pages.safe_size(INO, 2 * SIZE) == 2 * SIZE
+
+
+async def test_a_threads_own_read_proves_that_it_clears_no_page_any_more(world: World) -> None:
+    world.dropped.set_result(None)
+    world.pages.note_attributes(INO, SIZE // 2, READER)
+    world.pages.note_read(INO, 0, PAGE_BYTES, READER, FH)
+    world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
+    await until(asyncio.create_task(world.pages.wait_for_size(INO, 2 * SIZE)).done)
+
+
+async def test_an_append_that_waits_for_a_cut_lets_reads_end_at_the_old_size(world: World) -> None:
+    world.dropped.set_result(None)
+    world.pages.note_attributes(INO, SIZE, READER)
+    world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
+    waiting = asyncio.create_task(world.pages.wait_for_cut(INO, 2 * SIZE))
+    await still_waits(waiting)
+    world.pages.reads_of = lambda ino: []
+    await waiting
+    assert (world.pages.has_cut_below(INO, 2 * SIZE), world.ends.old_sizes[INO]) == (False, SIZE)
+
+
+async def test_a_read_that_a_write_could_not_wait_for_is_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a thread could clear its page after the write had raised the size."""
+    monkeypatch.setattr(last_pages, "_WAIT_MAX_S", 0.001)
+    monkeypatch.setattr(last_pages, "DEFER_S", 0.001)
+    world.dropped.set_result(None)
+    world.pages.note_attributes(INO, SIZE, READER)
+    world.pages.reads_of, world.pages.has_write = lambda ino: [range(PAGE_BYTES)], lambda ino: True
+    await world.pages.wait_for_size(INO, 2 * SIZE)
+    with pytest.raises(FsError):
+        world.pages.require_unexposed(INO)
+    world.pages.reads_of = lambda ino: []
+    await world.file.late_cut
+    world.pages.require_unexposed(INO)
 
 
 async def test_programs_that_poll_the_size_cannot_keep_a_larger_one_waiting(world: World) -> None:
@@ -235,4 +270,13 @@ async def test_a_writer_that_sleeps_on_a_page_has_sent_all_its_parts(
     files = OpenInodes(Mock(has_requests=lambda: False), Mock(), world.ends, world.pages, Mock())
     world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
     world.file.write = AnsweredWrite(1, True, asyncio.Future())
-    assert files.may_wait_for_read(INO, 1000 * PAGE_BYTES) == is_asleep
+    assert files.may_wait_for_read(INO, 0, 1000 * PAGE_BYTES) == is_asleep
+
+
+@pytest.mark.parametrize(("is_seen", "length"), [(True, 100_000), (False, MAX_WRITE_BYTES)])
+async def test_an_uncached_writer_that_lacks_a_cpu_does_not_wait_for_a_read(world: World, is_seen: bool, length: int) -> None:
+    """Regression: a READ of the page at its end was enough to tear its call."""
+    files = OpenInodes(Mock(has_requests=lambda: False), Mock(), world.ends, world.pages, Mock())
+    world.pages.reads_of = lambda ino: [range(2 * MAX_WRITE_BYTES)]
+    world.file.write = AnsweredWrite(threading.get_native_id() if is_seen else 0, True, asyncio.Future())
+    assert not files.may_wait_for_read(INO, SIZE, SIZE + length)
