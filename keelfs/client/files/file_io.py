@@ -31,7 +31,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, is_named, mode_of, nlink_of, size_of
 from keelfs.client.data.append_call import Appender
 from keelfs.client.data.writer import RELIEFS_MAX
-from keelfs.client.files import page_faults
+from keelfs.client.files import kernels_truncation, page_faults
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
@@ -233,7 +233,7 @@ class FileIo:
         """Return whether this is a plain O_RDWR open that needs no further check by the server.
 
         Many programs open files this way and then only read, so it qualifies for a cached open. A direct writer does not,
-        because it must hear of other mounts' writes from the start (`may_be_kernels_truncation`).
+        because it must hear of other mounts' writes from the start (kernels_truncation.py).
         """
         special = os.O_TRUNC | os.O_APPEND | os.O_DIRECT
         if flags & (os.O_ACCMODE | special) != os.O_RDWR or caller.enforce or self.terms is not None:
@@ -683,24 +683,11 @@ class FileIo:
         file = self._files.get(ino)
         if file is not None and file.in_kernel is not None:
             file.in_kernel.note_size(size)
-            file.in_kernel.last_size = size
+            file.in_kernel.last_size = -1 if file.in_kernel.is_inherited else size
 
-    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool:
-        file, flags = self._files.get(ino), flags_of(fh)
-        if file is None or (in_kernel := file.in_kernel) is None:
-            return has_failed_write
-        if not in_kernel.may_have_size(size, file.size):
-            return False
-        if flags & DIRECT_IO:
-            # Unlike ftruncate(2), an uncached write sends no GETXATTR. But a program may have sent one itself.
-            return has_failed_write or not in_kernel.is_announced
-        # Here the two look the same.
-        if flags & os.O_DIRECT and in_kernel.is_likely_size(size, file.size) and (file.stale or size != file.size):
-            return True
-        # F_SETFL sets O_DIRECT without a request. But programs that write in place do repeat a size, after others have written
-        # beyond it. And emptying a log must work, even if the kernel takes it for empty.
-        is_outdated = file.has_other_appenders and (in_kernel.ceiling in (None, size) or in_kernel.last_size == size)
-        return has_failed_write or (is_outdated and bool(size or flags & os.O_DIRECT))
+    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool | Awaitable[bool]:
+        file = self._files.get(ino)
+        return has_failed_write if file is None else kernels_truncation.is_suspect(file, flags_of(fh), size, has_failed_write)
 
     # size
 

@@ -39,6 +39,7 @@ class KernelFile:
     floor: int = 0
     ceiling: int | None = None  # None if unknown
     last_size: int = -1  # the last one that the kernel may have got, or has named in a truncation that was refused
+    is_inherited: bool = False  # an earlier worker knew the size, and nothing has proven it since
     #: The handles of opens that may still set the kernel's size, and their threads. The kernel does that for O_TRUNC, and with
     #: the answer to a create, whenever the thread wakes up. Until then, the size can be anything.
     openers: dict[int, int] = field(default_factory=dict)
@@ -62,11 +63,16 @@ class KernelFile:
             return offset >= self.floor
         return offset == self.refused_end or self.ceiling is None or offset <= self.ceiling
 
-    def is_likely_size(self, offset: int, size: int) -> bool:
+    def is_likely_size(self, offset: int) -> bool:
         """Like `may_have_size`, but assume that the kernel has taken the last size that it was sent."""
-        if self.ceiling is None and self.last_size < 0:  # after a takeover
-            return offset <= size
-        return offset == max(self.floor, self.last_size)
+        return (self.is_inherited and self.last_size < 0) or offset == max(self.floor, self.last_size)
+
+    async def ask_for_size(self) -> int | None:
+        """Return the kernel's size, or None if the mount cannot ask. A truncation must be pending, which keeps it fixed."""
+        size = await self.kernel.reload_size(self.ino)
+        if size is not None:
+            self.last_size, self.is_inherited = size, False
+        return size
 
     def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
@@ -107,7 +113,7 @@ class KernelFile:
         """Record a size that the kernel is certain to take, while no write is in progress."""
         self.floor, self.ceiling, self.raised = 0, size, 0
         self.write_due_s = 0.0
-        self.is_too_large = self.is_announced = False
+        self.is_too_large = self.is_announced = self.is_inherited = False
         self._raise_floor(size)
 
     def note_opener(self, fh: int, pid: int) -> None:

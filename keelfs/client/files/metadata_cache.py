@@ -124,8 +124,8 @@ class MetadataCache:
     def attach_kernel(self, kernel: KernelCache) -> None:
         self.kernel, self.pages = kernel, Recent(_KERNEL_PAGES_MAX)
         for file in self.files.values():  # from before a takeover
-            if file.opens > file.readers:
-                self.kernel_file(file)
+            if file.opens > file.readers and (in_kernel := self.kernel_file(file)) is not None:
+                in_kernel.is_inherited = True
 
     # answers
 

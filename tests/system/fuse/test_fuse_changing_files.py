@@ -164,9 +164,11 @@ def test_a_failed_write_cuts_off_nothing_after_a_takeover(cluster: Cluster, here
             assert other.read_bytes() == 2 * DATA
         pod.crash()
         os.ftruncate(writer.fileno(), 3 * len(DATA))
+        other.write_bytes(DATA)
         pod.crash()
-        if flags & os.O_RDWR:
-            os.fstat(writer.fileno())
+        fail_inside_the_kernel(writer.fileno())
+        assert other.read_bytes() == DATA
+        pod.crash()
         os.ftruncate(writer.fileno(), 2)
     assert other.read_bytes() == DATA[:2]
 
