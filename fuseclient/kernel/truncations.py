@@ -11,10 +11,9 @@ from the failed write until the truncation. The kernel ignores a refusal, and a 
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 
 from keelfs.base.errors import FsError
-from keelfs.base.tasks import result_of
 from keelfs.fuseclient.kernel.callers import wants_truncation
 
 
@@ -38,7 +37,7 @@ class Truncations:
             self._marks.remove(mark)
             self._save(mark, False)
 
-    async def check(self, ino: int, fh: int, pid: int, is_suspect: Callable[[bool], bool | Awaitable[bool]] = bool) -> None:
+    async def check(self, ino: int, fh: int, pid: int, is_suspect: Callable[[bool], bool] = bool) -> None:
         """Raise FsError if a truncation through this handle seems to be the kernel's own.
 
         `is_suspect` decides if the caller is unknown. Its argument is whether the handle is marked.
@@ -46,7 +45,7 @@ class Truncations:
         """
         is_from_program = await wants_truncation(pid)
         if is_from_program is None:
-            is_from_program = not await result_of(is_suspect(_mark(ino, fh) in self._marks))
+            is_from_program = not is_suspect(_mark(ino, fh) in self._marks)
         if not is_from_program:
             raise FsError(errno.ESTALE, "this size is outdated, and the kernel sends it after a failed write; call fstat first")
         self.forget(ino, fh)

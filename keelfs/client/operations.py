@@ -332,7 +332,7 @@ class IoOperations(Protocol):
     def cached_writers(self, ino: int) -> int:
         """Return how many handles can write a file through the page cache."""
 
-    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool | Awaitable[bool]:
+    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool:
         """Whether a truncation through a handle looks like the one that the kernel makes after a failed direct write."""
 
     def note_extended(self, ino: int, end: int) -> None:

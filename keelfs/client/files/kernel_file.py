@@ -67,13 +67,6 @@ class KernelFile:
         """Like `may_have_size`, but assume that the kernel has taken the last size that it was sent."""
         return (self.is_inherited and self.last_size < 0) or offset == max(self.floor, self.last_size)
 
-    async def ask_for_size(self) -> int | None:
-        """Return the kernel's size, or None if the mount cannot ask. A truncation must be pending, which keeps it fixed."""
-        size = await self.kernel.reload_size(self.ino)
-        if size is not None:
-            self.last_size, self.is_inherited = size, False
-        return size
-
     def may_be_mapped(self, offset: int, length: int, size: int) -> bool:
         """Return whether a WRITE could be the write-back of a mapping, which begins at a page and never extends the file."""
         is_inside = self.ceiling is not None and offset + length <= min(self.ceiling, size)

@@ -53,7 +53,7 @@ _PARTS: Final = (
 )
 #: For each call that takes a second inode, its index among the arguments that follow the first inode.
 _SECOND_INODE_INDEX: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
-#: The calls that only read or update what a client knows about an open file. They must not wait for a volume.
+#: The calls that only read or update what a client knows about an open file. Nobody awaits them.
 _IMMEDIATE: Final = (
     "size_for_writers",
     "open_size",

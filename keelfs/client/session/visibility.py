@@ -27,13 +27,7 @@ class Visibility:
         """Start to wait for other mounts to acknowledge the change `seq`, which the service has already answered."""
         ino = int.from_bytes(response.attr[:8], "little")
         request = pb.Request(id=response.id, await_acknowledged=pb.AwaitAcknowledged(seq=seq))
-        self._track(ino, self._session.expect(request) if response.continues else self._sender.submit(request, False, None))
-
-    def follow_report(self, ino: int) -> None:
-        """Make `visible` wait until the leader has the last report. It answers at once for `seq` 0, which no change has."""
-        self._track(ino, self._sender.submit(pb.Request(await_acknowledged=pb.AwaitAcknowledged()), False, None))
-
-    def _track(self, ino: int, answer: asyncio.Future[pb.Response]) -> None:
+        answer = self._session.expect(request) if response.continues else self._sender.submit(request, False, None)
         self._pending.setdefault(ino, set()).add(answer)
         answer.add_done_callback(partial(self._answered, ino))
 

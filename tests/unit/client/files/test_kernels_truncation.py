@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import MagicMock
 
 import pytest
 
-from keelfs.base.tasks import result_of
 from keelfs.client.files.kernel_file import KernelFile
 from keelfs.client.files.kernels_truncation import is_suspect
 from keelfs.client.files.open_files import DIRECT_IO
@@ -15,45 +14,29 @@ from keelfs.client.files.open_files import DIRECT_IO
 INO = 7
 
 
-def kernel_with(size: int | None) -> MagicMock:
-    """`size` is None if the mount cannot ask for it."""
-    return MagicMock(reload_size=AsyncMock(return_value=size))
-
-
-async def refused(in_kernel: KernelFile, size: int, *, is_stale: bool = False) -> list[int]:
+def refused(in_kernel: KernelFile, size: int, *, is_stale: bool = False) -> list[int]:
     """Return the refused sizes of a file that this mount knows with `size`."""
     file = MagicMock(size=size, stale=is_stale, in_kernel=in_kernel, has_other_appenders=False)
-    return [each for each in range(0, 500, 100) if await result_of(is_suspect(file, os.O_RDWR | os.O_DIRECT, each, False))]
+    return [each for each in range(0, 500, 100) if is_suspect(file, os.O_RDWR | os.O_DIRECT, each, False)]
 
 
 @pytest.mark.parametrize("ceiling", [None, 100])
-async def test_a_sidecar_refuses_only_the_kernels_outdated_size_and_fstat_ends_that(ceiling: int | None) -> None:
-    in_kernel = KernelFile(kernel_with(None), INO, ceiling=ceiling, last_size=100)
-    assert await refused(in_kernel, 100) == []
-    assert await refused(in_kernel, 100, is_stale=True) == [100]  # as after a reconnect, which reports no changes
+def test_only_the_kernels_outdated_size_is_refused_and_fstat_ends_that(ceiling: int | None) -> None:
+    in_kernel = KernelFile(MagicMock(), INO, ceiling=ceiling, last_size=100)
+    assert refused(in_kernel, 100) == []
+    assert refused(in_kernel, 100, is_stale=True) == [100]  # as after a reconnect, which reports no changes
     in_kernel.note_extended(200, 200)
-    assert await refused(in_kernel, 200) == []
-    assert await refused(in_kernel, 300) == [200]
+    assert refused(in_kernel, 200) == []
+    assert refused(in_kernel, 300) == [200]
     in_kernel.note_sent(300)
-    assert await refused(in_kernel, 300) == []
+    assert refused(in_kernel, 300) == []
 
 
-@pytest.mark.parametrize("kernel_size", [100, 300])
-async def test_the_kernels_real_size_is_refused_even_if_it_has_ignored_an_answer(kernel_size: int) -> None:
-    assert await refused(KernelFile(kernel_with(kernel_size), INO, last_size=200), 200) == [kernel_size]
-
-
-async def test_the_kernel_is_not_asked_while_its_size_is_certain() -> None:
-    kernel = kernel_with(200)
-    assert await refused(KernelFile(kernel, INO, floor=200, ceiling=200), 200) == []
-    kernel.reload_size.assert_not_awaited()
-
-
-async def test_after_a_takeover_a_sidecar_refuses_every_other_size_until_fstat() -> None:
-    in_kernel = KernelFile(kernel_with(None), INO, is_inherited=True)
-    assert await refused(in_kernel, 200) == [0, 100, 300, 400]
+def test_after_a_takeover_every_other_size_is_refused_until_fstat() -> None:
+    in_kernel = KernelFile(MagicMock(), INO, is_inherited=True)
+    assert refused(in_kernel, 200) == [0, 100, 300, 400]
     in_kernel.note_sent(200)
-    assert await refused(in_kernel, 200) == []
+    assert refused(in_kernel, 200) == []
 
 
 @pytest.mark.parametrize("has_failed_write", [False, True])
