@@ -425,7 +425,7 @@ class Adapter(pyfuse3.Operations):
         may_answer = partial(ends.may_answer, ino, off, size, len(data), 0, is_overtaken=invalidated.hit(ino, tick))
         try:
             while True:
-                last_pages.require_unexposed(ino)
+                last_pages.require_unexposed(ino, off, size)
                 if is_early:
                     self.notifications.files.require_certain_end(ino, handle.fh, self._operations.io.cached_writers(ino))
                 if (verdict := may_answer()) is True:

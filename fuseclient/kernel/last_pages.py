@@ -84,7 +84,7 @@ class FollowedFile:
     lowerings: int = 0  # the child processes that are lowering the size
     largest_sent: int = 0  # since the last of them has started
     exposure: asyncio.Future[None] | None = None  # the end of a cached append during which the size may have been raised
-    late_cut: asyncio.Future[None] | None = None  # the end of a cut that a write could not wait for
+    late_cut: tuple[int, asyncio.Future[None]] | None = None  # the size and the end of a cut that a write could not wait for
 
     @property
     def running_write(self) -> AnsweredWrite | None:
@@ -123,10 +123,12 @@ class LastPages:
     def is_read(self, ino: int, offset: int) -> bool:
         return any(offset in read for read in self.reads_of(ino))
 
-    def require_unexposed(self, ino: int) -> None:
+    def require_unexposed(self, ino: int, offset: int, size: int) -> None:
         """Refuse a READ of pages below the kernel's size that a running append may yet fill, or a thread may yet clear."""
-        file = self.files.get(ino)
-        if file is not None and any(end is not None and not end.done() for end in (file.exposure, file.late_cut)):
+        if (file := self.files.get(ino)) is None:
+            return
+        may_be_cleared = file.late_cut is not None and 0 <= file.late_cut[0] - offset < size and not file.late_cut[1].done()
+        if may_be_cleared or (file.exposure is not None and not file.exposure.done()):
             raise refusal()
 
     def note_request(self, ino: int, pid: int, fh: int) -> Awaitable[None] | None:
@@ -152,8 +154,6 @@ class LastPages:
                 self._end_cut(file, cut)
             else:
                 cut.has_met_read = offset <= cut.size < offset + size
-        if cut is not None and pid:  # this thread has got past its answer
-            cut.threads.pop(pid, None)
 
     def note_reader(self, ino: int, pid: int, fh: int) -> None:
         """Record an answer after which a reader takes pages."""
@@ -284,7 +284,7 @@ class LastPages:
         while cut.threads and self.is_read(ino, cut.size) and (woken_s := monotonic()) < until_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
         if woken_s >= until_s and self.has_write(ino):  # the READ may be waiting for the rest of that append
-            file.late_cut = asyncio.ensure_future(self._outlast_read(ino, cut.size))
+            file.late_cut = cut.size, asyncio.ensure_future(self._outlast_read(ino, cut.size))
         if began.may_lower:
             await self._drop_beyond(ino, file, began.size)  # this wakes the readers that wait for pages
         woken_s = max(woken_s, *file.threads.values(), 0.0)

@@ -487,7 +487,7 @@ class KernelDriver:
             return None
         if request.is_direct or not (ino in self._old_sizes or ino in self._cut_files):
             return pieces
-        self._last_pages.require_unexposed(ino)
+        self._last_pages.require_unexposed(ino, request.offset, request.size)
         length = sum(map(len, pieces))
         wait = None if length == request.size else self._wait_for_size(unique, ino, request, length, is_overtaken)
         if wait is not None:

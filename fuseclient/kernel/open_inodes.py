@@ -127,9 +127,14 @@ class OpenInodes:
         return self._last_pages.has_cut_below(ino, size)
 
     async def wait_for_cut(self, ino: int, size: int, *, is_cached: bool) -> None:
-        if is_cached and ino in self._last_pages.files:
+        if (file := self._last_pages.files.get(ino)) is None:
+            return
+        if is_cached:
             self._last_pages.drop_beside_write(ino, size - 1, self._last_pages.drop_now)
-        await self._last_pages.wait_for_cut(ino, size)
+        try:
+            await self._last_pages.wait_for_cut(ino, size)
+        finally:
+            file.locked_byte = None  # the WRITE may yet be refused
 
     def may_raise(self, ino: int, size: int) -> bool:
         return self._last_pages.before_size(ino, size) is None

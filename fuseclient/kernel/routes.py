@@ -371,7 +371,7 @@ async def _open_program(ctx: RouteContext, ino: int, opening: Opened | Awaitable
 
 def _read(ctx: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
     if ino in ctx.followed and not r.is_direct:
-        ctx.last_pages.require_unexposed(ino)  # at once, or the READ would wait for an append that needs its pages
+        ctx.last_pages.require_unexposed(ino, r.offset, r.size)  # or it would wait for an append that needs its pages
         ctx.last_pages.note_read(ino, r.offset, r.size, caller.pid, r.fh)
     return ctx.operations.io.read(ino, r.fh, r.offset, r.size, r.flags & ~os.O_DIRECT | r.is_direct * os.O_DIRECT, caller.pid)
 

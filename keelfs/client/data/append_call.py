@@ -112,7 +112,7 @@ class AppendCall:
         appender = self._appender
         is_writing = appender is not None and appender.is_writing()  # then the program waits for the mount
         self._waited_s = -self._stalled_s if is_writing else self._waited_s + self._stalled_s
-        if is_writing or (appender is not None and self._waited_s < STALLED_S and not appender.may_wait_for_read()):
+        if appender is not None and (self._waited_s <= 0 or (self._waited_s < STALLED_S and not appender.may_wait_for_read())):
             self._stalled.set(self._stalled_s)
         else:
             self.end()

@@ -18,6 +18,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -571,12 +572,7 @@ class FileIo:
             file = handle.file
             file.queued_writes += 1
             try:
-                # The kernel sends the parts of a direct append together. Taking each lock only once keeps them in order.
-                async with file.write_order:
-                    if file.in_kernel is not None and _must_wait_for_cut(file, offset, len(data), flags):
-                        await file.in_kernel.kernel.wait_for_cut(ino, offset + len(data), is_cached=not flags & os.O_DIRECT)
-                async with file.exclusive:
-                    count, waiting = await self._accept(handle, fh, offset, data, kill_priv, flags)
+                count, waiting = await self._accept_in_turn(handle, fh, offset, data, kill_priv, flags)
             finally:
                 file.queued_writes -= 1
         finally:
@@ -586,6 +582,23 @@ class FileIo:
             await waiting
         return await self._finish_write(handle, count, flags)
 
+    async def _accept_in_turn(
+        self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
+    ) -> tuple[int, Awaitable[None] | None]:
+        """Like `_accept`, but first wait for earlier writes, for readers and for the file's attributes."""
+        file, may_append = handle.file, flags & os.O_APPEND and not flags & WRITE_MAPPED
+        async with file.append_order if may_append else contextlib.nullcontext():
+            async with file.exclusive:
+                if flags & os.O_APPEND:
+                    await file.give_reader_a_turn()
+                if file.stale:
+                    await self._table.refresh(file)
+                if file.in_kernel is None or not (may_append and _must_wait_for_cut(file, offset, len(data), flags)):
+                    return await self._accept(handle, fh, offset, data, kill_priv, flags)
+            await file.in_kernel.kernel.wait_for_cut(file.ino, offset + len(data), is_cached=not flags & os.O_DIRECT)
+            async with file.exclusive:
+                return await self._accept(handle, fh, offset, data, kill_priv, flags)
+
     async def _accept(
         self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool, flags: int
     ) -> tuple[int, Awaitable[None] | None]:
@@ -594,10 +607,6 @@ class FileIo:
         Returns that length, and what the writer has to wait for.
         """
         file, count = handle.file, len(data)
-        if flags & os.O_APPEND:
-            await file.give_reader_a_turn()
-        if file.stale:
-            await self._table.refresh(file)
         append = bool(flags & os.O_APPEND) and _is_at_end(file, offset)
         if append and (refusal := _refusal_of_append(file, offset, count, flags)) is not None:
             raise refusal
@@ -685,7 +694,7 @@ class FileIo:
             file.in_kernel.note_size(size)
             file.in_kernel.last_size = -1 if file.in_kernel.is_inherited else size
 
-    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool | Awaitable[bool]:
+    def may_be_kernels_truncation(self, ino: int, fh: int, size: int, has_failed_write: bool) -> bool:
         file = self._files.get(ino)
         return has_failed_write if file is None else kernels_truncation.is_suspect(file, flags_of(fh), size, has_failed_write)
 
@@ -891,7 +900,7 @@ def _must_wait_for_cut(file: OpenFile, offset: int, length: int, flags: int) -> 
 
     Afterwards, that READ would wait for the end of the call.
     """
-    if not (file.is_followed and flags & os.O_APPEND and may_continue(offset, length, flags)):
+    if not (file.is_followed and may_continue(offset, length, flags)):
         return False
     return file.in_kernel is not None and file.in_kernel.kernel.has_cut_below(file.ino, offset + length)
 

@@ -36,6 +36,8 @@ _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _ESTALE_SENT_MAX: Final = 1000
 #: How soon after another mount's change the kernel gets the size of a file that has uncached readers.
 NEW_SIZE_AFTER_S: Final = 0.2
+#: How long a close waits for the end of a report. Its data is stored, so it must not wait for the end of an outage.
+REPORTED_MAX_S: Final = 5.0
 SYSTEM: Final = Caller(0, 0, 0)
 
 
@@ -213,18 +215,23 @@ class FileTable:
         if not handle.writable:
             return None
         handle.set_appending(False)
-        if not file.unclosed_appenders:
-            self._writers.end(file)
+        reported = self._meta.reported(ino) if not file.unclosed_appenders and self._writers.end(file) else None
         is_stored = handle.losses == file.losses and (not file.dirty or file.unlinked)
         waiting = self._closing(file, handle) if is_stored else self._publish_closed(file, handle)
-        return self._renew_after(waiting, handle) if file.appenders else waiting
+        return self._close_reported(waiting, reported, handle) if reported is not None or file.appenders else waiting
 
-    async def _renew_after(self, closing: Awaitable[None] | None, handle: Handle) -> None:
+    async def _close_reported(
+        self, closing: Awaitable[None] | None, reported: asyncio.Future[pb.Response] | None, handle: Handle
+    ) -> None:
+        """Finish the close of a changing file, so that its next reader on another mount gets the page cache."""
         try:
             await result_of(closing)
+            if reported is not None and not reported.done():
+                await asyncio.wait([reported], timeout=REPORTED_MAX_S)
         finally:
-            self._writers.renew_later(handle.file, has_duplicates=handle.was_closed)
-            handle.was_closed = True
+            if handle.file.appenders:
+                self._writers.renew_later(handle.file, has_duplicates=handle.was_closed)
+                handle.was_closed = True
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
         await file.flush(handle)

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from keelfs.base.errors import FsError, ignoring
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import data_version_of
 from keelfs.client.operations import KernelCache, LockRange
 from keelfs.protos import meta_pb2 as pb
@@ -127,10 +128,14 @@ class Locks:
             for pending in self._pending:  # closing another handle of the file leaves the wait alone, as in Linux
                 pending.closed = pending.closed or (pending.key == key and pending.fh == fh)
             if key in self._held:
-                return self._unlock(key, fh, _unlock_all(key))
+                return self._unlock_and_flush(key, fh, lock_owner)
         if self._lost:
             self._lost.pop(Key(ino, LOCK_RECORD, lock_owner), None)
         return self._files.flush(ino, fh, lock_owner)
+
+    async def _unlock_and_flush(self, key: Key, fh: int, lock_owner: int) -> None:
+        await self._unlock(key, fh, _unlock_all(key))
+        await result_of(self._files.flush(key.ino, fh, lock_owner))
 
     def release(self, ino: int, fh: int) -> None:
         if self.log is not None:

@@ -153,8 +153,11 @@ class OpenFile:
         return self._lock
 
     @property
-    def write_order(self) -> asyncio.Lock:
-        """The lock that keeps waiting writes in order. Unlike with `exclusive`, its holder may wait for a READ."""
+    def append_order(self) -> asyncio.Lock:
+        """The lock that keeps the parts of a direct append in order, which the kernel sends together.
+
+        Unlike with `exclusive`, its holder may wait for a READ.
+        """
         if self._order is None:
             self._order = asyncio.Lock()
         return self._order

@@ -53,13 +53,13 @@ class Writers:
             file.writing = IN_PLACE
             self._delay(file, REPORT_AFTER_S)
 
-    def end(self, file: OpenFile) -> None:
-        """Record a close, which must then await `MetaApi.visible`."""
+    def end(self, file: OpenFile) -> bool:
+        """Record a close. Returns whether that ends a report."""
         file.writing = NONE
         self._delayed.pop(file, None)
-        if self._reported.pop(file.ino, None):
+        if was_reported := bool(self._reported.pop(file.ino, None)):
             self._meta.report_writers(pb.Writers(ended=[file.ino]))
-            self._meta.follow_report(file.ino)
+        return was_reported
 
     def renew_later(self, file: OpenFile, *, has_duplicates: bool) -> None:
         """Record the answer to a close. An appender that is still there after a while is a duplicate of the closed one."""

@@ -94,8 +94,8 @@ class MetaApi(Protocol):
     def report_writers(self, writers: pb.Writers) -> None:
         """Send a report ahead of the queued requests. Without a stream it is lost, so repeat all at `events.stream_started`."""
 
-    def follow_report(self, ino: int) -> None:
-        """Make `visible` wait until the servers have the file's last report."""
+    def reported(self, ino: int) -> asyncio.Future[pb.Response] | None:
+        """Return a future that completes when the servers have the file's last report, or None if no open could miss it."""
 
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""

@@ -245,10 +245,14 @@ class MetaClient:
     def report_writers(self, writers: pb.Writers) -> None:
         self.sender.send_frame(pb.ClientFrame(writers=writers))
 
-    def follow_report(self, ino: int) -> None:
+    def reported(self, ino: int) -> asyncio.Future[pb.Response] | None:
         # A report ends with its stream. Under a lease, another mount's open waits for this stream anyway.
-        if self.connected and not self.is_leased(ino):
-            self._visibility.follow_report(ino)
+        if not self.connected or self.is_leased(ino):
+            return None
+        # The leader answers this at once, because no change has the seq 0.
+        answer = self.sender.submit(pb.Request(await_acknowledged=pb.AwaitAcknowledged()), False, None)
+        answer.add_done_callback(asyncio.Future.exception)  # it fails only with the session
+        return answer
 
     def hold(self, ino: int) -> None:
         self.session.hold(ino)

@@ -189,7 +189,7 @@ class LocalMeta:
     def report_writers(self, writers: pb.Writers) -> None:
         pass
 
-    def follow_report(self, ino: int) -> None:
+    def reported(self, ino: int) -> None:
         pass
 
     def is_leased(self, ino: int) -> bool:

@@ -19,7 +19,7 @@ from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.page_cache import reads_through_cache
 from tests.kit.real.pod_traits import Trait
-from tests.kit.waiting import let_pass, wait_for
+from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 DATA = os.urandom(8192)
 
@@ -67,6 +67,17 @@ def test_a_close_returns_only_when_the_servers_know_that_the_appends_have_ended(
             assert not closing.done()
         closing.result()
     assert reads_through_cache(paths[0])
+
+
+@pytest.mark.full
+def test_the_close_of_a_stored_log_does_not_wait_for_the_end_of_an_outage(cluster: Cluster, paths: tuple[Path, Path]) -> None:
+    with open(paths[1], "ab", buffering=0) as log, ThreadPoolExecutor(1) as thread:
+        log.write(DATA)
+        os.fsync(log)
+        assert not reads_through_cache(paths[0])
+        with frozen(cluster.server.pid):
+            thread.submit(log.close).result(DEADLINE_S)
+    assert paths[0].read_bytes() == 2 * DATA
 
 
 def test_a_log_bypasses_the_cache_while_one_of_its_appenders_remains(paths: tuple[Path, Path]) -> None:
@@ -162,13 +173,16 @@ def test_a_failed_write_cuts_off_nothing_after_a_takeover(cluster: Cluster, here
         for _ in range(2):
             fail_inside_the_kernel(writer.fileno())
             assert other.read_bytes() == 2 * DATA
-        pod.crash()
-        os.ftruncate(writer.fileno(), 3 * len(DATA))
         other.write_bytes(DATA)
         pod.crash()
+        if flags & os.O_RDWR:
+            with pytest.raises(OSError, match=os.strerror(errno.ESTALE)):
+                os.ftruncate(writer.fileno(), 3)
         fail_inside_the_kernel(writer.fileno())
         assert other.read_bytes() == DATA
         pod.crash()
+        if flags & os.O_RDWR:
+            os.fstat(writer.fileno())
         os.ftruncate(writer.fileno(), 2)
     assert other.read_bytes() == DATA[:2]
 

@@ -123,7 +123,7 @@ async def test_a_program_has_not_stalled_while_its_write_waited_for_the_mount(mo
     monkeypatch.setattr(append_call, "Alarm", alarm)
     world = World()
     ring = alarm.call_args.args[0]
-    world.may_wait_for_read, world.is_writing = False, True
+    world.is_writing = True
     world.append(10)
     flush = await world.waiting_flush(STALLED_S)
     ring()

@@ -295,3 +295,13 @@ async def test_a_lock_does_not_wait_for_invalidations_of_another_volume(monkeypa
     assert not locking.done()
     cleared.set_result(None)
     await locking
+
+
+async def test_a_close_that_releases_a_lock_ends_the_report_of_appends(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: only the RELEASE did, which comes after the close has returned."""
+    reports: list[pb.Writers] = []
+    monkeypatch.setattr(mount.meta, "report_writers", reports.append)
+    fh = await mount.open(os.O_WRONLY | os.O_APPEND)
+    await mount.set(fh, WRITE)
+    await mount.flush(fh)
+    assert reports == [pb.Writers(appending=[mount.ino]), pb.Writers(ended=[mount.ino])]

@@ -96,14 +96,6 @@ async def test_a_larger_size_waits_for_a_thread_that_may_still_clear_the_page(wo
     assert world.pages.safe_size(INO, 2 * SIZE) == 2 * SIZE
 
 
-async def test_a_threads_own_read_proves_that_it_clears_no_page_any_more(world: World) -> None:
-    world.dropped.set_result(None)
-    world.pages.note_attributes(INO, SIZE // 2, READER)
-    world.pages.note_read(INO, 0, PAGE_BYTES, READER, FH)
-    world.pages.reads_of = lambda ino: [range(PAGE_BYTES)]
-    await until(asyncio.create_task(world.pages.wait_for_size(INO, 2 * SIZE)).done)
-
-
 async def test_an_append_that_waits_for_a_cut_lets_reads_end_at_the_old_size(world: World) -> None:
     world.dropped.set_result(None)
     world.pages.note_attributes(INO, SIZE, READER)
@@ -124,10 +116,11 @@ async def test_a_read_that_a_write_could_not_wait_for_is_refused(world: World, m
     world.pages.reads_of, world.pages.has_write = lambda ino: [range(PAGE_BYTES)], lambda ino: True
     await world.pages.wait_for_size(INO, 2 * SIZE)
     with pytest.raises(FsError):
-        world.pages.require_unexposed(INO)
+        world.pages.require_unexposed(INO, 0, PAGE_BYTES)
+    world.pages.require_unexposed(INO, PAGE_BYTES, PAGE_BYTES)
     world.pages.reads_of = lambda ino: []
-    await world.file.late_cut
-    world.pages.require_unexposed(INO)
+    await world.file.late_cut[1]
+    world.pages.require_unexposed(INO, 0, PAGE_BYTES)
 
 
 async def test_programs_that_poll_the_size_cannot_keep_a_larger_one_waiting(world: World) -> None:
@@ -256,9 +249,9 @@ async def test_no_round_begins_beside_another_cached_writer(
 async def test_no_page_is_filled_while_an_append_may_copy_its_data_below_the_size(world: World) -> None:
     world.file.exposure = asyncio.Future()
     with pytest.raises(FsError):
-        world.pages.require_unexposed(INO)
+        world.pages.require_unexposed(INO, 0, PAGE_BYTES)
     world.file.exposure.set_result(None)
-    world.pages.require_unexposed(INO)
+    world.pages.require_unexposed(INO, 0, PAGE_BYTES)
 
 
 @pytest.mark.parametrize("is_asleep", [False, True])
