@@ -60,10 +60,16 @@ class TrashRights:
         is_protected = directory.mode & stat.S_ISVTX and inode.uid != self.cred.uid
         return not is_protected and self.permits(directory, READ | WRITE | EXEC)
 
-    def may_link(self, file: Inode) -> bool:
-        """Whether the user could make a hard link to a live file, as with Linux's protected_hardlinks."""
-        if self._subtree is not None and not self._subtree.contains(file):
-            return False
+    def may_link(self, file: Inode, returning: int | None = None) -> bool:
+        """Whether the user could make a hard link to a live file, as with Linux's protected_hardlinks.
+
+        `returning` is a directory with a name of the file, in a removed tree that is about to come back.
+        """
+        if (subtree := self._subtree) is not None and not subtree.contains(file):
+            if returning is None:
+                return False
+            if not all(step and subtree.permits(step, EXEC) for step in trash.walk_up(self._txn, returning, self.top.ino)):
+                return False
         return self.cred.uid in (0, file.uid) or (file.is_reg and self.permits(file, READ | WRITE))
 
     def shows(self, entry: Inode) -> bool:

@@ -169,18 +169,30 @@ class Plan:
         if file.ino not in self._targets:
             # Root must not give a user a way to another's file, which that one may have hidden and changed since.
             is_for_stranger = not rights.cred.uid and link.removed.remover not in (0, file.uid) and holder.uid != file.uid
-            if is_for_stranger or reads.is_removed(txn, file) or not rights.may_link(file):
+            # A file inside a tree that comes back counts as live: whoever has removed the tree needed no right to the file.
+            returning = next(filter(self._comes_back, islice(ancestors.parents_of(txn, file), _NAMES_MAX)), None)
+            if is_for_stranger or (returning is None and reads.is_removed(txn, file)) or not rights.may_link(file, returning):
                 return False
         if rights.cred.uid not in (0, link.removed.remover) and not rights.has_same_way(holder):
             return False
         if self._would_reveal(file, holder):
             return False
         if into.ino == holder.ino:
-            return target.after is not None or rights.permits(into, WRITE | EXEC)
+            is_carried = target.after is not None and (bool(holder.flags & TRASHED) or rights.may_take(holder, file))
+            return is_carried or rights.permits(into, WRITE | EXEC)
         # The file has other names, so its permissions cannot be narrowed for a directory that is more open.
         ways = trash.walk_up(txn, holder.ino), trash.walk_up(txn, into.ino)
         is_as_closed = target.after is None and not barriers.between(txn, *ways, rights.cred.uid)
         return is_as_closed and rights.may_take(holder, file) and rights.permits(into, WRITE | EXEC)
+
+    def _comes_back(self, ino: int) -> bool:
+        """Whether a directory leaves the trash with all that it contains, by its own move or inside a tree."""
+        for above in trash.walk_up(self._txn, ino):
+            if above is not None and (target := self._targets.get(above.ino)) is not None:
+                return target.ino == above.ino
+            if above is None or above.flags & TRASHED:
+                break
+        return False
 
     def _would_reveal(self, file: Inode, holder: Inode) -> bool:
         """Whether a link in `holder` would show a file that has only more private names.
@@ -264,8 +276,8 @@ class Plan:
         """Plan the removed hard links of a directory, and drop the older candidates for their names."""
         txn, removal = self._txn, budgets.find(self._txn, source.ino)
         if source.ino in self._removed_links.unknown:
-            # A live directory has no removal whose way could be compared.
-            if self._may_know(source.ino) if source.is_removed else source.ino not in self._secret:
+            # A directory that is live, or inside a removed tree, has no removal whose way could be compared.
+            if self._may_know(source.ino) if removal is not None else source.ino not in self._secret:
                 self.lost_links.append(Place(source.ino, UNKNOWN))
                 self.may_lack_links = True
             else:

@@ -1,20 +1,21 @@
 """Finds the removed files that a restore asks for: the versions of its paths, and what was removed from their directories.
 
-The trash has no index by path, so each of the two reads all of its names once. Memory is needed only for the matches.
+The trash has no index by path, so each of the two reads all of its names once. Removed hard links leave no name there, so
+the requested trees are searched for the directories that have lost one. Memory is needed only for the matches.
 """
 
 from __future__ import annotations
 
 import errno
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Container, Iterator, Sequence
 from typing import NamedTuple
 
 from keelfs.base.paced import paced
 from keelfs.core.access.grant import components
 from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
-from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.inode.inode_flags import LOST_LINKS, TRASH, TRASHED
 from keelfs.core.inode.permission import EXEC
 from keelfs.core.model import DEPTH_MAX, DIRECTORY_TYPE, NAME_MAX, Inode
 from keelfs.core.space import budgets
@@ -111,7 +112,7 @@ class Contents:
     """What was removed from some directories and from the live and removed directories below them.
 
     `entries` has the names in the trash by former directory. `subdirectories` has, by parent, the directories that lead to
-    entries without being entries themselves.
+    entries or to removed hard links, without being entries themselves.
     """
 
     def __init__(self, txn: ReadTxn, memory: Share) -> None:
@@ -124,13 +125,36 @@ class Contents:
 
     async def read(self, volume: int, tops: Collection[int]) -> None:
         """Raises FsError if the directories have too many entries."""
-        self.directories.update(tops)
+        trees = set(tops)
         async for entry in paced(scanning.labels(self._txn, volume)):
             if self._note(parent := trash.origin_of(entry.name, None)[0], tops):
                 self.entries[parent].append(entry)
                 self._memory.hold(entry.name)
                 if entry.kind == DIRECTORY_TYPE:
-                    self.directories.add(entry.ino)
+                    trees.add(entry.ino)
+        self.directories.update(trees)
+        async for inode in self._below(trees):
+            if inode.flags & LOST_LINKS:
+                self._note(inode.ino, tops)
+
+    async def _below(self, trees: set[int]) -> AsyncIterator[Inode]:
+        """Yield the directories inside these ones, each once. It reads no file's inode, and lists no leaf of a tree."""
+        pending, held = [*trees], len(trees)
+        async for ino in paced(pending.pop() for _ in iter(pending.__len__, 0)):  # until none is left
+            holder = find(self._txn, ino)
+            unseen = 0 if holder is None else holder.nlink - 2  # its subdirectories
+            async for entry in paced(scanning.listed(self._txn, ino) if unseen > 0 else ()):
+                if entry.kind != DIRECTORY_TYPE:
+                    continue
+                if entry.ino not in trees and (inode := find(self._txn, entry.ino)) is not None and not inode.flags & TRASH:
+                    yield inode
+                    if inode.nlink > 2:
+                        pending.append(inode.ino)
+                    if len(pending) > held:
+                        held += 1
+                        self._memory.hold()
+                if not (unseen := unseen - 1):
+                    break
 
     def _note(self, ino: int, tops: Container[int]) -> bool:
         """Return whether a directory is at or below one of `tops`, and record the way there."""

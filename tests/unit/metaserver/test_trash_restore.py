@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from keelfs.core import reads
+from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.admin.trash import listing, memory, prechecks, restoring
 from keelfs.metaserver.changelog.log import Changelog
@@ -72,6 +73,17 @@ class Scene:
 
     def restore(self, *paths, **request):
         return self.stub.RestoreRemoved(admin_pb2.RestoreRemovedRequest(volume="vol", paths=paths, **request))
+
+    async def restore_as(self, uid, path):
+        request = admin_pb2.RestoreRemovedRequest(paths=[path], user={"uid": uid, "gid": uid})
+        await self.peer.read(admin_call=pb.AdminCall(method="RestoreRemoved", request=request.SerializeToString()))
+        return admin_pb2.RestoreRemovedReply.FromString((await self.peer.read(admin_call=pb.AdminCall())).data)
+
+    async def link(self, file, path):
+        ino_of(await self.peer.change(link=pb.Link(ino=self.live()[file], **self.place(path))))
+
+    def remove_tree(self, path, **request):
+        return self.stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=path, **request))
 
 
 def is_file(path):
@@ -276,9 +288,7 @@ async def test_unknown_hard_links_reveal_nothing_of_a_closed_directory(tmp_path,
         await scene.make(file := b"top/" + path + b"/f1")
         ino_of(await scene.peer.change(link=pb.Link(ino=scene.live()[file], **scene.place(file + b"2"))))
         await scene.rm_r(b"top/a")
-        request = admin_pb2.RestoreRemovedRequest(paths=[b"top/a"], user={"uid": 1000, "gid": 1000})
-        await scene.peer.read(admin_call=pb.AdminCall(method="RestoreRemoved", request=request.SerializeToString()))
-        reply = admin_pb2.RestoreRemovedReply.FromString((await scene.peer.read(admin_call=pb.AdminCall())).data)
+        reply = await scene.restore_as(1000, b"top/a")
         assert (reply.lost_link_paths, reply.is_incomplete) == (([b"top/a/b/?"], False) if mode == 0o755 else ([], True))
 
 
@@ -289,6 +299,62 @@ async def test_a_tree_without_hard_links_needs_no_changelog(tmp_path, monkeypatc
         monkeypatch.delattr(Changelog, "read")
         reply = await scene.restore(b"a")
         assert (reply.restored, reply.lost_links, reply.may_lack_links) == (2, 0, False)
+
+
+@pytest.mark.parametrize("file", [b"a/d/f1", *[pytest.param(path, marks=pytest.mark.full) for path in (b"f1", b"a/f1")]])
+@pytest.mark.parametrize("removal", ["none", "rm -r", "at once", "at once, and made again", "in two steps"])
+async def test_a_subdirectory_that_has_lost_only_a_hard_link_gets_it_back(tmp_path, removal, file):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/d", b"a/b", b"a/b/c", file)
+        await scene.link(file, b"a/b/c/f2")
+        before = scene.live()
+        await scene.rm_r(b"a/b/c/f2")
+        if removal == "in two steps":
+            await scene.remove_tree(b"a/b")
+        if removal != "none":
+            await (scene.rm_r(b"a") if removal == "rm -r" else scene.remove_tree(b"a"))
+        if removal == "at once, and made again":
+            await scene.make(b"a")
+            before |= scene.live()
+        reply = await scene.restore(b"a")
+        assert (scene.live(), reply.lost_links) == (before, 0)
+
+
+async def test_no_link_is_made_to_a_file_whose_tree_stays_in_the_trash(tmp_path):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/b", b"a/d", b"a/d/f1")
+        await scene.link(b"a/d/f1", b"a/b/f2")
+        await scene.rm_r(b"a/b/f2")
+        await scene.remove_tree(b"a")
+        await scene.make(b"a")
+        assert (await scene.restore(b"a/b")).lost_link_paths == [b"a/b/f2"]
+        assert sorted(scene.live()) == [b"a", b"a/b"]
+
+
+@pytest.mark.parametrize(
+    ("changelog_bytes", "closed", "lost"),
+    [
+        (1 << 20, {}, []),
+        (0, {}, [b"top/a/b/?"]),
+        (1 << 20, {b"d": 0o700}, [b"top/a/b/f2"]),
+        (1 << 20, {b"b": 0o755}, [b"top/a/b/f2"]),
+    ],
+)
+async def test_a_user_gets_the_earlier_links_of_a_tree_or_their_names(tmp_path, changelog_bytes, closed, lost):
+    """Removing and restoring a tree gives its owner no way into the directories of others, which they have closed."""
+    user = pb.Cred(uid=1000, gid=1000)
+    async with scene_in(tmp_path, changelog_bytes=changelog_bytes) as scene:
+        for path, cred in ((b"top", None), (b"top/a", user), (b"top/a/b", None), (b"top/a/d", None)):
+            ino_of(await scene.peer.change(mkdir=pb.MkDir(**scene.place(path), mode=0o777, cred=cred)))
+        await scene.make(b"top/a/d/f1")
+        await scene.link(b"top/a/d/f1", b"top/a/b/f2")
+        ino_of(await scene.peer.change(unlink=pb.Unlink(**scene.place(b"top/a/b/f2"), cred=user)))
+        for name, mode in {b"d/f1": 0o666, **closed}.items():
+            ino = scene.live()[b"top/a/" + name]
+            ino_of(await scene.peer.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.MODE, mode=mode)))
+        await scene.remove_tree(b"top/a", uid=1000, gid=1000)
+        reply = await scene.restore_as(1000, b"top/a")
+        assert (reply.lost_link_paths, b"top/a/b/f2" in scene.live()) == (lost, not lost)
 
 
 async def test_a_directory_that_stays_gets_its_hard_links_back(tmp_path):
