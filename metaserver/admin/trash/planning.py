@@ -129,7 +129,7 @@ class Plan:
         self._taken: dict[tuple[int, bytes], int] = {}  # the index of the move that takes a name
         self._links: set[tuple[int, Place]] = set()  # the planned names of files that have several
         self._filled: set[int] = set()
-        self._secret: set[int] = set()  # the filled directories that the user may not list, and those below them
+        self._secrecy: dict[int, bool] = {}  # caches _is_secret
         self._is_as_open: dict[tuple[int, int], bool] = {}  # caches _is_reached_from
         self._work: deque[tuple[list[_Source], Target]] = deque()
 
@@ -257,7 +257,6 @@ class Plan:
         """Plan the contents of a directory."""
         sources = [source for source in sources if source.ino not in self._filled]
         self._filled.update(source.ino for source in sources)
-        self._secret.update(source.ino for source in sources if self._is_secret(source.ino))
         newest: dict[bytes, _Candidate] = {}
         async for name, candidate in paced(pair for source in sources for pair in self._candidates(source)):
             if name not in newest or newest[name].rank < candidate.rank:
@@ -277,7 +276,7 @@ class Plan:
         txn, removal = self._txn, budgets.find(self._txn, source.ino)
         if source.ino in self._removed_links.unknown:
             # A directory that is live, or inside a removed tree, has no removal whose way could be compared.
-            if self._may_know(source.ino) if removal is not None else source.ino not in self._secret:
+            if self._may_know(source.ino) if removal is not None else not self._is_secret(source.ino):
                 self.lost_links.append(Place(source.ino, UNKNOWN))
                 self.may_lack_links = True
             else:
@@ -298,12 +297,21 @@ class Plan:
         """Whether the user may learn the path of a link that was removed from a filled directory."""
         rights, holder = self._rights, find(self._txn, old_place)
         return rights.cred.uid in (0, remover) or (
-            holder is not None and old_place not in self._secret and rights.has_same_way(holder)
+            holder is not None and rights.has_same_way(holder) and not self._is_secret(old_place)
         )
 
     def _is_secret(self, ino: int) -> bool:
-        inode = find(self._txn, ino)
-        return inode is None or not self._rights.may_list(inode) or trash.former_parent(self._txn, inode) in self._secret
+        """Whether the user may not list a filled directory, or one of the filled directories that lead to it."""
+        way: list[int] = []
+        while ino in self._filled and ino not in self._secrecy:
+            way.append(ino)
+            inode = find(self._txn, ino)
+            self._secrecy[ino] = inode is None or not self._rights.may_list(inode)
+            if inode is not None and not self._secrecy[ino]:
+                ino = trash.former_parent(self._txn, inode)
+        is_secret = self._secrecy.get(ino, False)
+        self._secrecy.update(dict.fromkeys(way, is_secret))
+        return is_secret
 
     def _is_descended(self, source: _Source) -> bool:
         """Whether the subdirectories that stay in a directory get their files back. Their names may be secret."""

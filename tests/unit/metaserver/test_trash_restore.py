@@ -11,6 +11,7 @@ import pytest
 
 from keelfs.core import reads
 from keelfs.core.entry import SetAttrValid
+from keelfs.metaserver.access.trash_rights import TrashRights
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.admin.trash import listing, memory, prechecks, restoring
 from keelfs.metaserver.changelog.log import Changelog
@@ -290,6 +291,14 @@ async def test_unknown_hard_links_reveal_nothing_of_a_closed_directory(tmp_path,
         await scene.rm_r(b"top/a")
         reply = await scene.restore_as(1000, b"top/a")
         assert (reply.lost_link_paths, reply.is_incomplete) == (([b"top/a/b/?"], False) if mode == 0o755 else ([], True))
+
+
+async def test_a_restore_that_names_no_lost_link_does_not_ask_who_may_list_its_directories(tmp_path, monkeypatch):
+    async with scene_in(tmp_path) as scene:
+        await scene.make(b"a", b"a/b", b"a/b/f")
+        await scene.rm_r(b"a")
+        monkeypatch.delattr(TrashRights, "may_list")
+        assert (await scene.restore(b"a")).restored == 3
 
 
 async def test_a_tree_without_hard_links_needs_no_changelog(tmp_path, monkeypatch):
