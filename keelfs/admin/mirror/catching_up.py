@@ -6,11 +6,13 @@ Each Raft group has a fixed goal, the source's position when it was asked, so th
 from __future__ import annotations
 
 import errno
+import re
 import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.mirror import mirrored_groups
 from keelfs.admin.node.mirror_health import pending_text
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
     from keelfs.rpc.admin_client import AdminClient
 
 _POLL_S: Final = 0.5
+#: An obstacle of which only the numbers change is named again after this long.
+_REPORT_S: Final = 30.0
 #: The source gets this long to answer even at the end of the wait, so that a timeout of 0 checks once.
 _ANSWER_MIN_S: Final = 3.0
 
@@ -29,9 +33,10 @@ _ANSWER_MIN_S: Final = 3.0
 def wait(connect: Callable[[], AbstractContextManager[AdminClient]], timeout_s: float, *, asks_source: bool) -> None:
     """Wait until a mirror has all changes that its source had acknowledged, and their data if it has a store of its own.
 
-    Without `asks_source`, only the changes that the mirror has received count. Raises ClientError.
+    Without `asks_source`, only the changes that the mirror has received count. Says what it waits for. Raises ClientError.
     """
     goals = _Goals(time.monotonic() + timeout_s, asks_source)
+    reported_kind, reported_s = "", 0.0
     while True:
         # Connect anew each time, because a server's first start creates the certificates for it.
         with connect() as client:
@@ -45,6 +50,10 @@ def wait(connect: Callable[[], AbstractContextManager[AdminClient]], timeout_s: 
             return
         if time.monotonic() >= goals.deadline_s:
             raise ClientError(f"the mirror has not caught up in {timeout_s:g} s: {lack}", exit_code=exit_code)
+        kind = re.sub(r"[\d.,]+", "", lack)
+        if kind != reported_kind or time.monotonic() >= reported_s + _REPORT_S:
+            reported_kind, reported_s = kind, time.monotonic()
+            say(f"waiting: {lack}")
         time.sleep(_POLL_S)
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import random
 import signal
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,16 +16,32 @@ import pytest
 from keelfs import Volume
 from keelfs.admin.mirror import catching_up
 from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.release_sites import Site
+from tests.kit.real.releases import FIRST, ROOT, running, unpack
 from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
 
 DATA = random.Random(1).randbytes(300_000)
+#: For 0.5.0: gets an exclusive lease, and then writes a file for each line of its input. It writes back only when it is asked.
+LEASEHOLDER = """
+import sys, keelfs
+from keelfs.client.lease import batcher, bulk_work, held_directories
+batcher.AGE_MAX_S = batcher.GROW_S = batcher.WRITE_BACK_S = bulk_work.PAUSE_S = held_directories.IDLE_S = 3600
+with keelfs.Volume(sys.argv[1], leases=True) as files:
+    files.mkdir("job")
+    for number in range(200):
+        files.write_bytes(f"job/early{number}", b"small")
+    for line in sys.stdin:
+        files.write_bytes(line.strip(), b"small")
+        print(flush=True)
+"""
 
 
 def gives_up(site: Cluster, code: int, reason: str, *options: str) -> None:
     process = keelfs("mirror", "wait", site.address, "--timeout", "1s", *options, check=False)
-    assert (process.returncode, reason in " ".join(process.stderr.split())) == (code, True), process.stderr
+    error = " ".join(line for line in process.stderr.splitlines() if not line.startswith("waiting: "))
+    assert (process.returncode, reason in " ".join(error.split())) == (code, True), process.stderr
 
 
 def with_store(source: Cluster, name: str) -> Cluster:
@@ -76,6 +94,27 @@ def test_it_covers_a_change_that_is_only_in_the_journal_of_a_mount(home: Path) -
                 for number in range(100, 105):
                     files.write_bytes(f"job/{number}", b"small")
                     catching_up.wait(clients.__next__, 60, asks_source=True)
+                    assert copy.read_bytes(f"job/{number}") == b"small"
+
+
+def test_it_covers_the_journals_at_a_source_that_runs_0_5(home: Path) -> None:
+    (old := home / "release").mkdir()
+    unpack(FIRST, old)
+    with Site(home, 2) as source:  # several nodes have TLS, so the mirror has only its own role
+        source.create(old)
+        with source.create_mirror() as mirror:
+            mirror.install(ROOT)
+            mirror.server.start()
+            words, env = [sys.executable, "-c", LEASEHOLDER, source.url], source.env | running(old)
+            with (
+                subprocess.Popen(words, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer,
+                Volume(mirror.url, consistency="local") as copy,
+            ):
+                for number in range(3):
+                    print(f"job/{number}", file=writer.stdin, flush=True)
+                    assert writer.stdout is not None
+                    assert writer.stdout.readline()
+                    catching_up.wait(mirror.admin, 60, asks_source=True)
                     assert copy.read_bytes(f"job/{number}") == b"small"
 
 
