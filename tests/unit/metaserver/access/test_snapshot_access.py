@@ -232,6 +232,33 @@ async def test_a_snapshot_of_a_removed_directory_is_mounted_by_its_recorded_path
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("trash_days", [0, 1])
+async def test_the_next_tenant_of_a_path_gets_snapshots_only_with_the_old_directory(tmp_path: Path, trash_days: int) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(trash_days=trash_days)
+        admin = await site.admin.peer()
+        data = await mkdir(admin, b"data", home := await mkdir(admin, b"home"))
+        numbers = [await snap(admin, home, path=b"/home"), await snap(admin, data, path=b"/home/data")]
+        roots = [number_in(catalog.slot_of(number), ino) for number, ino in zip(numbers, (home, data), strict=True)]
+        ino_of(await send(admin, pb.RmDir(parent=home, name=b"data")))
+        heir = await site.mounted("heir", path=b"home")
+        assert [await stat(heir, root) for root in roots] == [0, 0]
+
+        ino_of(await send(admin, pb.RmDir(parent=admin.root, name=b"home")))
+        await mkdir(admin, b"data", await mkdir(admin, b"home"))
+        tenant = await site.mounted("next", path=b"home", snapshots=True)
+        assert [await stat(tenant, root) for root in roots] == [errno.ENOENT] * 2
+        assert [await delete(tenant, number) for number in numbers] == [errno.ENOENT] * 2
+        assert (await tenant.lookup(NAME)).errno == errno.ENOENT
+        for peer, count in ((tenant, 0), (admin, 2)):
+            assert len((await send(peer, pb.ListSnapshots(ino=peer.root, displaced=b"/home"))).snapshots) == count
+        for path in (b"home@v1", b"home/.snapshots/v1", b"home/data@v1", b"home/data/.snapshots/v1"):
+            with pytest.raises(Disconnected):
+                await site.client("next").peer(subdir=path)
+            assert (await site.admin.peer(subdir=path)).root in roots
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("credential", ["token", "delegation"])
 async def test_a_tenant_cannot_reach_snapshots_of_an_earlier_directory_at_the_same_path(
     site: Site, admin: Peer, credential: str
