@@ -15,9 +15,9 @@ import errno
 import os
 import posixpath
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
@@ -34,7 +34,7 @@ from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
 from keelfs.transfer.parallel import Start, run_to_completion, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
-from keelfs.transfer.sameness import Sameness, md5_of
+from keelfs.transfer.sameness import Sameness, etag_of_parts, md5_of
 from keelfs.transfer.tree import Contents, TransferTree, mtime_of
 
 _LARGE_AT_ONCE: Final = 2
@@ -185,7 +185,8 @@ class Export:
             if self._sameness.was_exported(attr, existing) or await self._sameness.was_imported(attr, existing):
                 return True
             # Replacing an outdated receipt costs one upload, whereas the comparison would be repeated in every run.
-            if not (may_replace and existing.receipt) and await self._sameness.compare(attr, existing, may_replace=may_replace):
+            renews = may_replace and self._sameness.is_outdated(attr, existing)
+            if not renews and await self._sameness.compare(attr, existing, may_replace=may_replace):
                 return True
         if self._may_be_read(key):
             raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
@@ -205,12 +206,23 @@ class Export:
                 self._report.advance(size)
             else:
                 async with self._large_file_slots:
-                    await self._upload_in_parts(key, contents, size, mtime_ns)
+                    await self._upload_in_parts(key, contents, mtime_ns)
         return size
 
-    async def _upload_in_parts(self, key: str, contents: Contents, size: int, mtime_ns: int) -> None:
-        part_bytes = uploads.part_bytes(size)
-        receipt = self._sameness.export_receipt(contents.attr, mtime_ns, f"-{uploads.part_count(size)}")
+    async def _foresee_etag(self, contents: Contents) -> str:
+        """The ETag of a multipart upload, or nothing. Reading the file once more now spares every later run the comparison."""
+        if not uploads.gets_md5_etag(self._bucket):
+            return ""
+        digests: dict[int, bytes] = {}
+
+        async def digest(number: int, data: list[Buffer]) -> None:
+            digests[number] = await self._threads.run(md5_of, data)
+
+        await _for_each_part(contents, digest)
+        return etag_of_parts([digests[number] for number in sorted(digests)])
+
+    async def _upload_in_parts(self, key: str, contents: Contents, mtime_ns: int) -> None:
+        receipt = self._sameness.export_receipt(contents.attr, mtime_ns, await self._foresee_etag(contents))
         parts: dict[int, str] = {}
 
         async def add(number: int, data: list[Buffer]) -> None:
@@ -222,11 +234,18 @@ class Export:
         beginning = self._threads.run(uploads.begin, self._bucket, key, mtime_ns, receipt)
         try:
             upload = await run_to_completion(beginning)
-            async with tasks(asyncio.Semaphore(_PARTS_AT_ONCE)) as start:
-                for number, offset in enumerate(range(0, size, part_bytes), 1):
-                    await start(partial(add, number, await contents.read(offset, part_bytes)))
+            await _for_each_part(contents, add)
             await run_to_completion(self._threads.run(upload.finish, [parts[number] for number in sorted(parts)]))
         except BaseException:
             with contextlib.suppress(ObjectStoreError):  # if this fails, the next export of the key aborts the upload
                 await run_to_completion(self._threads.run((await beginning).abort))
             raise
+
+
+async def _for_each_part(contents: Contents, work: Callable[[int, list[Buffer]], Coroutine[Any, Any, None]]) -> None:
+    """Read a file's parts in order, and work on several at once. They are numbered from 1."""
+    size = contents.attr.fields.size
+    part_bytes = uploads.part_bytes(size)
+    async with tasks(asyncio.Semaphore(_PARTS_AT_ONCE)) as start:
+        for number, offset in enumerate(range(0, size, part_bytes), 1):
+            await start(partial(work, number, await contents.read(offset, part_bytes)))

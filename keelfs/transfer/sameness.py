@@ -3,6 +3,9 @@
 Each copy carries a *receipt*, which ties one data version of a file to the ETag of an object. An import stores it in an
 extended attribute, and an export in the object's metadata. A receipt is a hash, so it tells nothing about the other side, and
 it does not fit a file to which somebody has copied it. Without a receipt that fits, the contents are compared.
+
+Metadata is sent before the data, so an export must foresee the ETag. Where ETags are not made of MD5s it cannot, and every run
+compares the contents. Setting the metadata afterwards would change the ETag again, and an export may not write to the volume.
 """
 
 from __future__ import annotations
@@ -34,6 +37,11 @@ def md5_of(data: Sequence[Buffer]) -> bytes:
     return digest.digest()
 
 
+def etag_of_parts(digests: Sequence[bytes]) -> str:
+    """The ETag that S3 gives to a multipart upload whose parts have these MD5s."""
+    return f"{md5_of(digests).hex()}-{len(digests)}"
+
+
 class Sameness:
     """`volume` identifies the cluster and the volume. It includes the cluster, because a restored one reuses versions."""
 
@@ -52,13 +60,12 @@ class Sameness:
         """The receipt for a file that has an object's contents. It is empty if no ETag identifies them."""
         return self._hash(attr, self._bucket.name(foreign.key), foreign.etag).encode() if foreign.etag else b""
 
-    def export_receipt(self, attr: Attr, mtime_ns: int, etag_end: str) -> str:
-        """The receipt for an object that gets a file's contents, the time `mtime_ns`, and an ETag that ends with `etag_end`.
+    def export_receipt(self, attr: Attr, mtime_ns: int, etag: str) -> str:
+        """The receipt for an object that gets a file's contents and the time `mtime_ns`. `etag` is empty if it is unknown.
 
-        Programs that edit an object, such as a mount of the bucket, keep its metadata. They change its ETag and its time.
-        Metadata is sent before the first part, so for a multipart upload only the number of parts is known.
+        Programs that edit an object, such as a mount of the bucket, may keep all its metadata. Only the ETag is sure to change.
         """
-        return f"{self._hash(attr, mtime_ns)}.{etag_end}"
+        return f"{self._hash(attr, mtime_ns)}.{etag}"
 
     async def was_imported(self, attr: Attr, foreign: ForeignObject) -> bool:
         """Whether the file's receipt shows that it equals the object, which may come from a listing."""
@@ -67,9 +74,11 @@ class Sameness:
 
     def was_exported(self, attr: Attr, foreign: ForeignObject) -> bool:
         """Whether the object's receipt shows that it equals the file. A listing has no receipts."""
-        etag_end = foreign.receipt.partition(".")[2]
-        has_etag = foreign.has_opaque_etag or (bool(etag_end) and foreign.etag.endswith(etag_end))
-        return has_etag and foreign.receipt == self.export_receipt(attr, foreign.mtime_ns, etag_end)
+        return bool(foreign.etag) and foreign.receipt == self.export_receipt(attr, foreign.mtime_ns, foreign.etag)
+
+    def is_outdated(self, attr: Attr, foreign: ForeignObject) -> bool:
+        """Whether the object has a receipt for another file, data version or time."""
+        return bool(foreign.receipt) and not foreign.receipt.startswith(self.export_receipt(attr, foreign.mtime_ns, ""))
 
     async def compare(self, attr: Attr, foreign: ForeignObject, *, may_replace: bool) -> bool:
         """Whether the contents of `attr`'s data version equal the object's.
@@ -100,7 +109,7 @@ class Sameness:
                 for piece in await contents.read(offset, min(uploads.PART_BYTES, stop - offset)):
                     await self._threads.run(digest.update, piece)
             digests.append(digest.digest())
-        return foreign.etag.startswith((md5_of(digests) if match[1] else digests[0]).hex())
+        return foreign.etag == (etag_of_parts(digests) if match[1] else digests[0].hex())
 
     async def _has_bytes(self, contents: Contents, foreign: ForeignObject) -> bool:
         for offset in range(0, foreign.size, uploads.PART_BYTES):

@@ -129,6 +129,12 @@ def part_count(size: int) -> int:
     return -(-size // part_bytes(size))
 
 
+def gets_md5_etag(bucket: ForeignBucket) -> bool:
+    """Whether the ETag of a multipart upload may be made of MD5s. The bucket's default encryption can still prevent that."""
+    encryption = dict(bucket.place.upload_headers).get("x-amz-server-side-encryption", "")
+    return bucket.place.scheme == "s3" and not encryption.startswith("aws:kms")
+
+
 def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int, receipt: str = "") -> None:
     action = f"write {bucket.name(key)}"
     response = bucket.connection.send_with_retries(

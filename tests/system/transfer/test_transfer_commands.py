@@ -192,9 +192,56 @@ def test_an_export_decides_by_data_version_and_etag(site: Site, lake: Lake, gate
     methods: list[str] = []
     gate.fault = lambda request: methods.append(request.command) if "/p/file" in request.path else None
     assert (file_counts(export("--overwrite")), methods) == ({"unchanged": 1}, ["HEAD"])
-    lake.put("p/file", old, **lake.s3.head_object(Bucket=lake.name, Key="p/file")["Metadata"])
+    lake.put("p/file", old, **metadata_of(lake, "p/file"))
     export("--overwrite")
     assert lake.get("p/file") == new
+
+
+def metadata_of(lake: Lake, key: str) -> dict[str, str]:
+    return lake.s3.head_object(Bucket=lake.name, Key=key)["Metadata"]
+
+
+@pytest.mark.full
+@only_moto
+def test_an_edited_object_with_the_same_parts_and_metadata_is_noticed(site: Site, lake: Lake, top: Path) -> None:
+    top.mkdir()
+    rewrite(top / "file", LARGE)
+    site.run("export", top, lake.url("p"))
+    place = {"Bucket": lake.name, "Key": "p/file"}
+    place["UploadId"] = lake.s3.create_multipart_upload(**place, Metadata=metadata_of(lake, "p/file"))["UploadId"]
+    parts = [
+        {"PartNumber": number, "ETag": lake.s3.upload_part(**place, PartNumber=number, Body=data)["ETag"]}
+        for number, data in enumerate((LARGE[:-5], b"other"), 1)
+    ]
+    lake.s3.complete_multipart_upload(**place, MultipartUpload={"Parts": parts})
+    assert "other contents" in site.run("import", lake.url("p"), top, code=3)["failures"][0]["why"]
+    assert file_counts(site.run("export", top, lake.url("p"), "--overwrite")) == {"copied": 1}
+    assert lake.get("p/file") == LARGE
+
+
+def as_with_kms(call: Call) -> None:
+    """Make the answers to reads show KMS, and an ETag that is no MD5 of the contents."""
+
+    def reply(status: int, body: bytes, headers: dict[str, str]) -> None:
+        if call.command in ("HEAD", "GET"):
+            headers = {name: value[::-1] if name.lower() == "etag" else value for name, value in headers.items()}
+        Call.reply(call, status, body, headers | {"x-amz-server-side-encryption": "aws:kms"})
+
+    if etag := call.headers.get("If-Match"):
+        call.headers.replace_header("If-Match", etag[::-1])
+    vars(call)["reply"] = reply
+
+
+@only_moto
+def test_an_export_compares_an_object_whose_etag_is_opaque(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    top.mkdir()
+    for name in ("same", "edited"):
+        rewrite(top / name, b"one")
+    gate.fault = as_with_kms
+    site.run("export", top, lake.url("p"))
+    lake.put("p/edited", b"two", **metadata_of(lake, "p/edited"))
+    assert file_counts(site.run("export", top, lake.url("p"), "--overwrite")) == {"copied": 1, "unchanged": 1}
+    assert lake.get("p/edited") == b"one"
 
 
 def test_an_import_decides_by_data_version_and_etag(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
