@@ -217,7 +217,8 @@ class Import:
             data, fetched = await self._fetch(foreign, offset)
             if first is None:
                 first = fetched
-            elif not foreign.etag:  # with an ETag, the read itself fails if the object was replaced
+            # With an ETag, the read itself fails if the object was replaced. A single read never mixes versions.
+            if not foreign.etag and foreign.size > PART_BYTES:
                 _require_same(first, fetched)
             if previous is not None:
                 await asyncio.wait([previous])
@@ -233,9 +234,11 @@ class Import:
 
 
 def _require_same(first: ForeignObject, other: ForeignObject) -> None:
-    """Raise Skipped unless the store's headers show that two parts come from the same upload."""
-    identity = first.etag, first.version, first.uploaded_s
-    if identity != (other.etag, other.version, other.uploaded_s):
+    """Raise Skipped unless the store's headers show that two parts come from the same upload.
+
+    Equal times do not show that: Last-Modified has whole seconds, and some stores take it from the file that was uploaded.
+    """
+    if not (first.etag or first.version):
+        raise Skipped("the store gives no ETag and no version, so two versions could be mixed; copy it with another tool")
+    if (first.etag, first.version, first.uploaded_s) != (other.etag, other.version, other.uploaded_s):
         raise Skipped(_REPLACED)
-    if not any(identity):
-        raise Skipped("the store gives no ETag and no Last-Modified, so two versions could be mixed; copy it with another tool")

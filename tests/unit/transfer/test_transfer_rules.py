@@ -122,21 +122,30 @@ def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "error"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")]
+    ("parts", "error"),
+    [
+        ([{"etag": '"a"'}] * 2, ""),
+        ([{"etag": '"a"'}, {"etag": '"b"'}], "was replaced"),
+        ([{"x-amz-version-id": "a"}] * 2, ""),
+        ([{"x-amz-version-id": "a"}, {"x-amz-version-id": "b"}], "was replaced"),
+        ([{"etag": 'W/"a"', "x-amz-version-id": "null"}] * 2, "no ETag"),
+        ([{"last-modified": formatdate(5, usegmt=True)}] * 2, "no ETag"),
+        ([{"last-modified": formatdate(second, usegmt=True)} for second in (5, 6)], "no ETag"),
+        ([{}, {}], "no ETag"),
+        ([{}], ""),
+    ],
 )
-def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], error: str) -> None:
-    """`seconds` has the Last-Modified time of each part, or 0 if the part has no such header."""
-    size, tree, report = len(seconds), mock.create_autospec(TransferTree, instance=True), TransferReport()
+def test_parts_without_an_etag_must_be_from_one_upload(parts: list[dict[str, str]], error: str) -> None:
+    """The listing has no ETag. `parts` has the headers of each part."""
+    size, tree, report = len(parts), mock.create_autospec(TransferTree, instance=True), TransferReport()
     answers = [
         HttpResponse(
             200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None
         )
     ]
-    for offset, second in enumerate(seconds):
+    for offset, identity in enumerate(parts):
         headers = {"content-range": f"bytes {offset}-{offset}/{size}", "x-amz-meta-mtime": "1"}
-        answers.append(
-            HttpResponse(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
-        )
+        answers.append(HttpResponse(206, headers | identity, b"x", None))
     tree.find.return_value, tree.create_unnamed.return_value = None, nullcontext(mock.AsyncMock())
     bucket = ForeignBucket(BucketUrl.of("s3://lake"))
     bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
