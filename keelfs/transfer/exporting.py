@@ -28,10 +28,10 @@ from keelfs.client.snapshot_diff import DiffEntry
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.objects.foreign.bucket import ForeignBucket, ForeignObject
-from keelfs.objects.foreign.sources import Sources, is_of_keelfs
+from keelfs.objects.foreign.sources import Sources
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.transfer import uploads
-from keelfs.transfer.keys import key_of, path_text
+from keelfs.transfer.keys import is_of_a_store, key_of, path_text
 from keelfs.transfer.parallel import Start, run_to_completion, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
 from keelfs.transfer.sameness import Sameness, etag_of_parts, md5_of
@@ -107,13 +107,13 @@ class Export:
             if not names[-1] and await self._head(key) is None:  # only an empty directory has an object
                 return
             if key.startswith(self._own_prefixes) or self._may_be_read(key):
-                raise Skipped(f"{self._bucket.name(key)} is not deleted, because files may be read from it")
+                raise Skipped(f"{self._bucket.name(key)} is not deleted, because a volume may need it")
             if not self._options.dry_run:
                 await self._threads.run(uploads.delete, self._bucket, key)
             self._report.add(TransferResult(Outcome.DELETED, path))
 
     def _may_be_read(self, key: str) -> bool:
-        return is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None
+        return is_of_a_store(key) or self._sources.covering(self._bucket.place.bucket, key) is not None
 
     async def _directory(self, directory: Attr, names: tuple[bytes, ...], start: Start) -> None:
         if directory.inode_flags & JUNCTION:
@@ -189,7 +189,9 @@ class Export:
             if not renews and await self._sameness.compare(attr, existing, may_replace=may_replace):
                 return True
         if self._may_be_read(key):
-            raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
+            raise Skipped(
+                f"{name} is not replaced, because a volume may need it; choose a prefix outside all stores and sources"
+            )
         if not may_replace:
             raise Skipped(f"{name} exists with other contents; --overwrite replaces it")
         return False

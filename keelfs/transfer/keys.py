@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 from typing import TYPE_CHECKING, Final
 
 from keelfs.client.files.namespace import NAME_MAX
 from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.foreign.sources import is_of_keelfs
 from keelfs.objects.stores import is_local
 from keelfs.transfer.report import Skipped
 
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
     from keelfs.objects.volume_settings import VolumeSettings
 
 _KEY_BYTES_MAX: Final = 1024
+#: The notes and marks beside a volume's data (objects/sharing.py, marks.py), and the records of a mirror's own store.
+_RECORD: Final = re.compile(r"(^|/)(shared/[0-9a-f]{16,}_[0-9]+|keelfs-mirror(\.prefixes/[0-9]+)?)$")
 
 
 def names_of(key: str) -> list[bytes]:
@@ -43,6 +47,11 @@ def key_of(prefix: str, names: Sequence[bytes]) -> str:
 
 def path_text(names: Sequence[bytes]) -> str:
     return os.fsdecode(b"/".join(names))
+
+
+def is_of_a_store(key: str) -> bool:
+    """Whether a key looks like one in the store of any volume."""
+    return is_of_keelfs(key) or _RECORD.search(key) is not None
 
 
 def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[str, ...]:

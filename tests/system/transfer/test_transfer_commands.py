@@ -727,6 +727,25 @@ def test_import_and_export_refuse_the_objects_of_the_volume_itself(site: Site, t
 
 
 @pytest.mark.full
+@only_moto
+def test_an_export_neither_replaces_nor_deletes_the_objects_of_another_volume(site: Site, lake: Lake, top: Path) -> None:
+    shared = [f"other/shared/{name}" for name in ("owner", f"{'a' * 16}_7", f"{'b' * 24}_7", f"{'c' * 48}_0")]
+    kept = ["_backups/a/b", "other/chunks/0/0/1_0_3", "keelfs-mirror", "keelfs-mirror.prefixes/0", *shared]
+    for name in (*kept, "other/shared/2024_01"):
+        lake.put(f"p/{name}", b"old")
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_bytes(b"new")
+    assert file_counts(site.run("export", top, lake.url("p"), "--overwrite", code=3)) == {"copied": 1, "failed": len(kept)}
+    keelfs("snapshot", "create", str(top), "v1")
+    for name in (*kept, "other/shared/2024_01"):
+        (top / name).unlink()
+    keelfs("snapshot", "create", str(top), "v2")
+    report = site.run("export", top / ".snapshots/v2", lake.url("p"), "--since", "v1", "--delete", code=3)
+    assert sorted(failure["name"] for failure in report["failures"]) == sorted(kept)
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/") if not key.endswith("/")} == dict.fromkeys(kept, b"old")
+
+
+@pytest.mark.full
 def test_the_commands_warn_that_data_in_place_is_not_protected(lake: Lake, home: Path) -> None:
     lake.put("p/file", LARGE)
     with Cluster(home, env=CREDENTIALS) as cluster:
