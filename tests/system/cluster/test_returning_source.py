@@ -20,6 +20,7 @@ from keelfs.config.target import require_mount
 from keelfs.protos import meta_pb2 as pb
 from keelfs.rpc.mount_client import MountChannel
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.pod_traits import Trait
 from tests.kit.real.sites import await_copy
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
@@ -145,7 +146,7 @@ def test_commands_explain_their_wait_and_a_lost_snapshot_is_listed(home: Path) -
         with old.mirror("new") as new:
             new.server.start()
             assert "this is a mirror" in new.keelfs("volume", "dump", new.url, home / "dump", check=False).stderr
-            top = old.mount("a")
+            top = old.mount("a", traits=Trait.NONE)  # a mount relays only the commands of users whom it can see
             old.server.kill()
             new.keelfs("mirror", "promote", new.address, "--yes", "--force")
             new.stop()

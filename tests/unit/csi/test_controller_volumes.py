@@ -435,7 +435,7 @@ async def test_a_claim_comes_back_without_complaints_about_files_that_it_had_rep
     before = await scene.paths("k8s/pvc-a")
     await scene.call("DeleteVolume", volume_id=volume.volume_id)
     report = await run_trash(scene, "restore", "pvc-a", "--json", client=client, path="/k8s")
-    assert json.loads(report) == {"restored": 1, "failed": []}
+    assert json.loads(report) == {"restored": 1, "skipped": 0, "failed": []}
     assert await scene.paths("k8s/pvc-a") == before
 
 
