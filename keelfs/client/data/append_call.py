@@ -65,7 +65,7 @@ class AppendCall:
             self._stalled_s, self._waited_s = math.inf, 0.0
         if stalled_s < self._stalled_s:
             self._stalled_s = stalled_s
-            self._stalled.reset(stalled_s)
+            self._stalled.reset(self._tick_s)
         return await asyncio.shield(self._closed)
 
     def before_append(self) -> None:
@@ -84,7 +84,7 @@ class AppendCall:
             self.end()
         elif self._closed is not None:
             self._waited_s = 0.0
-            self._stalled.reset(self._stalled_s)
+            self._stalled.reset(self._tick_s)
         self._appender = appender
         return waiting if waiting is None or appender is None else self._unless_wanted(waiting)
 
@@ -108,12 +108,18 @@ class AppendCall:
         else:
             barrier.add_done_callback(self._on_barrier)
 
+    @property
+    def _tick_s(self) -> float:
+        return min(self._stalled_s, READER_STALLED_S)
+
     def _on_stall(self) -> None:
         appender = self._appender
-        is_writing = appender is not None and appender.is_writing()  # then the program waits for the mount
-        self._waited_s = -self._stalled_s if is_writing else self._waited_s + self._stalled_s
-        if appender is not None and (self._waited_s <= 0 or (self._waited_s < STALLED_S and not appender.may_wait_for_read())):
-            self._stalled.set(self._stalled_s)
+        if appender is not None and appender.is_writing():
+            self._waited_s = -self._tick_s  # the program waits for the mount, perhaps until just before the next tick
+        else:
+            self._waited_s += self._tick_s
+        if appender is not None and self._waited_s < (self._stalled_s if appender.may_wait_for_read() else STALLED_S):
+            self._stalled.set(self._tick_s)
         else:
             self.end()
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from keelfs.client.data import append_call
-from keelfs.client.data.append_call import STALLED_S, WAITING_BYTES_MAX, AppendCall, Appender
+from keelfs.client.data.append_call import READER_STALLED_S, STALLED_S, WAITING_BYTES_MAX, AppendCall, Appender
 from tests.kit.waiting import let_pass_async
 
 
@@ -125,8 +125,9 @@ async def test_a_program_has_not_stalled_while_its_write_waited_for_the_mount(mo
     ring = alarm.call_args.args[0]
     world.is_writing = True
     world.append(10)
-    flush = await world.waiting_flush(STALLED_S)
-    ring()
+    flush = await world.waiting_flush(READER_STALLED_S)
+    for _ in range(round(STALLED_S / READER_STALLED_S)):
+        ring()
     world.is_writing = False
     ring()
     world.append(5, may_continue=False)
