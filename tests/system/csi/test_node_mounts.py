@@ -118,7 +118,8 @@ def test_unsynced_changes_wait_until_a_mount_pod_can_store_them(cluster: Cluster
         first = token(scene)
         wait_for(lambda: token(scene).starts_s > first.starts_s, "a renewal of the token")
         if meanwhile != "nothing":
-            cluster.keelfs("client", "evict", cluster.url, session)
+            evicted = cluster.keelfs("client", "evict", cluster.url, session, check=False)
+            assert not evicted.returncode or "has no open session" in evicted.stderr  # it may have expired by itself
         if meanwhile == "another writer":
             (scene.shared / "a/log").write_bytes(b"newer")
         (home / "no-pods").unlink()
