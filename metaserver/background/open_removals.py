@@ -1,8 +1,9 @@
 """Tells the state which removed files are open, so that they count against their quotas (core/space/unnamed.py).
 
 A file is looked at when it loses its last name, when a directory above that moves, and when a session may have closed it. A
-volume without limits is left alone until it gets one. A new leader keeps the records until the earlier sessions have reported
-their open files, unless a session closes the file.
+volume without limits is left alone until it gets one, or until a directory moves: the state has only the directories that were
+above a file at its removal. A new leader keeps the records until the earlier sessions have reported their open files, unless a
+session closes the file.
 
 A file that has gone to the trash with its whole tree still has its name there. It is split off (trashed_trees.py) if it is
 open, or if it loses its last other name and its owner has a quota.
@@ -25,7 +26,7 @@ from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.model import Ino
+from keelfs.core.model import Ino, Inode
 from keelfs.core.operations import types_that
 from keelfs.core.ops import count_removed
 from keelfs.core.paging import Paged
@@ -64,6 +65,8 @@ class OpenRemovals:
         self._share = share
         self._unlimited = unlimited
         self._watched: set[int] = set()  # removed files that may be open, or are counted
+        self._uncounted: set[int] = set()  # removed files that may be open, in volumes without limits
+        self._maybe_closed: list[int] = []  # the newest of those, for which no `freed` follows if nobody holds them
         self._due: dict[int, None] = {}
         self._closed: set[int] = set()  # closed files that may still be counted
         self._moved: set[bytes] = set()  # the accounts of directories that have moved
@@ -78,19 +81,36 @@ class OpenRemovals:
 
     def _on_removed(self, item: Item, result: Result) -> None:
         for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
-            if inode is None or inode.volume in self._unlimited:
+            if inode is None:
                 continue
             if unnamed.is_removed(inode):
-                self._look_at(inode.ino)
+                self._note_removed(inode)
+            elif inode.is_dir and result.parent2 is not None:
+                self._note_move(inode)
+            elif inode.volume in self._unlimited:
+                continue
             elif not inode.is_dir:
                 if inode.nlink == 1 and (inode is not result.inode or not isinstance(item.op, ops.Rename)):
                     self._last_names.add(inode.ino)
                     self._wake.set()
             elif isinstance(item.op, ops.RemoveTree) and inode.flags & TRASHED and not item.op.split:
                 self.survey()
-            elif self._watched and result.parent2 is not None:
-                self._moved.add(keys.tree(inode.ino))
-                self._wake.set()
+
+    def _note_removed(self, inode: Inode) -> None:
+        if inode.volume in self._unlimited:
+            self._uncounted.add(inode.ino)
+            self._maybe_closed.append(inode.ino)
+            self._wake.set()
+        else:
+            self._look_at(inode.ino)
+
+    def _note_move(self, directory: Inode) -> None:
+        # Counting each file once costs less than finding those below the directory at every move.
+        while self._uncounted and directory.volume in self._unlimited:
+            self._look_at(self._uncounted.pop())
+        if self._watched:
+            self._moved.add(keys.tree(directory.ino))
+            self._wake.set()
 
     def survey(self) -> None:
         """Look at all files that are open or counted."""
@@ -99,6 +119,8 @@ class OpenRemovals:
 
     def freed(self, ino: int) -> None:
         """Note that the last session has released an inode, or that a presumption has ended."""
+        if ino in self._uncounted and not self._open_files.held(ino):
+            self._uncounted.remove(ino)
         if ino in self._watched or not (self._orphans.knows_openers(ino) or self._txn.get(keys.unnamed(ino)) is None):
             self._look_at(ino)
             if not self._open_files.held(ino):
@@ -133,6 +155,8 @@ class OpenRemovals:
         while True:
             await self._wake.wait()
             self._wake.clear()
+            self._uncounted.difference_update(ino for ino in self._maybe_closed if not self._open_files.held(ino))
+            self._maybe_closed.clear()
             if self._needs_survey:
                 await self._survey()
             if self._last_names:
@@ -153,7 +177,10 @@ class OpenRemovals:
         async for ino in paced(chain(counted, [*self._open_files.inodes()])):
             with contextlib.suppress(CorruptState):  # fsck reports damage
                 if (inode := footprint.find(self._txn, ino)) is not None and unnamed.is_removed(inode):
-                    self._look_at(ino)
+                    if self._txn.get(keys.unnamed(ino)) is None:
+                        self._note_removed(inode)
+                    else:
+                        self._look_at(ino)
                 elif inode is not None and inode.volume not in self._unlimited:
                     self._last_names.add(ino)
 
@@ -191,7 +218,7 @@ class OpenRemovals:
         with contextlib.suppress(CorruptState):
             inode = count_removed.due(self._txn, op)
             if inode is not None and formats.has_0_6(self._txn) and self._may_change(inode.volume):
-                return op if not (is_open and inode.volume in self._unlimited) else None
+                return op
         return None
 
     async def _log(self, due: list[ops.CountRemoved]) -> None:

@@ -44,12 +44,15 @@ def _directories(txn: ReadTxn, inode: Inode) -> tuple[bytes, ...]:
     """
     removal = budgets.find(txn, inode.ino)
     limited = unnamed.directories_among(() if removal is None else removal.accounts)
+    above = () if removal is None else (*map(keys.tree, removal.above),)
     if (record := unnamed.find(txn, inode.ino)) is not None:
         known = record.directories
     elif inode.flags & TRASHED:
-        known = (keys.tree(trash.former_parent(txn, inode)), *limited)
+        known = (keys.tree(trash.former_parent(txn, inode)), *above, *limited)
+    elif above:
+        known = above + limited
     else:
-        # The mark lacks the deepest directories, and after a deletion from the trash it has those of the trash.
+        # For a file that was removed before format 11, the mark can lack the deepest directories, or have those of the trash.
         marked = (*map(keys.tree, orphan_mark.decode(txn.get(keys.orphan(inode.ino)) or b"").above),)
         known = marked if set(limited) <= set(marked) else limited + marked
     found: dict[bytes, None] = {}

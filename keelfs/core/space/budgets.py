@@ -7,9 +7,10 @@ is fixed, a tenant cannot escape the limit by moving or removing a directory, or
     stage    the inode                           counts in the budget of
     KEPT     is an entry of the trash            the volume and its accounts, each of which also queues it by age
     LEAVING  is being deleted in steps           the volume. Open files in a tree inherit the accounts when they become orphans
-    ORPHAN   has no name, and may be open        its accounts, which are directories. Without any, it has no record
+    ORPHAN   has no name, and may be open        its accounts, which are directories
 
 A file that is known to be open counts against its quotas again (unnamed.py). If it is an orphan, it then has no record here.
+Nor has an orphan without accounts, unless its mark (orphan_mark.py) lacks some of the directories that it was in.
 
 Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
@@ -43,6 +44,11 @@ NOTHING: Final = Usage(0, 0)
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
 #: A removal with an origin has this version number, and the origin before its accounts.
 _WITH_ORIGIN: Final = 2
+#: This is added to the version number of a removal that has `above`, which follows the origin as a count and inode numbers.
+_WITH_ABOVE: Final = 2
+#: Of more directories than this, `above` has the lowest half and the topmost half.
+ABOVE_MAX: Final = 32
+_ABOVE: Final = [struct.Struct(f">B{count}Q") for count in range(ABOVE_MAX + 1)]
 WAY_BYTES: Final = 12
 _ORIGIN: Final = struct.Struct(f">qI{WAY_BYTES}s")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
@@ -74,6 +80,9 @@ class Removal(NamedTuple):
     `weight` is the inode's usage, including everything below a directory. `accounts` has the keys of the accounts that pay for
     it. In the stage KEPT, `turn` is the inode's position in the eviction queues, and `cookie` is the cookie of its entry in the
     trash. An entry from before format 11 or from a dump has no `origin`.
+
+    From format 11 on, `above` has the directories above the inode's old place, from the bottom up. They may be deleted before
+    anybody asks which quotas an open file counts for, and the quotas may be set only then.
     """
 
     stage: Stage
@@ -83,6 +92,7 @@ class Removal(NamedTuple):
     weight: Usage
     accounts: tuple[bytes, ...]
     origin: Origin | None = None
+    above: tuple[int, ...] = ()
 
     @property
     def payers(self) -> tuple[bytes, ...]:
@@ -129,17 +139,27 @@ def plus(base: Usage, delta: Usage, sign: int = 1) -> Usage:
 
 def encode_removal(removal: Removal) -> bytes:
     version, origin = (codec.VERSION, b"") if removal.origin is None else (_WITH_ORIGIN, _ORIGIN.pack(*removal.origin))
-    return _REMOVAL.pack(version, *removal[:4], *removal.weight) + origin + b"".join(removal.accounts)
+    above = _ABOVE[len(removal.above)].pack(len(removal.above), *removal.above) if removal.above else b""
+    head = _REMOVAL.pack(version + _WITH_ABOVE * bool(above), *removal[:4], *removal.weight)
+    return head + origin + above + b"".join(removal.accounts)
 
 
 def decode_removal(value: bytes) -> Removal:
-    has_origin = bool(value) and value[0] == _WITH_ORIGIN
+    has_above = bool(value) and value[0] > _WITH_ORIGIN
+    version = value[0] - _WITH_ABOVE * has_above if value else 0
+    has_origin = version == _WITH_ORIGIN
     end = _REMOVAL.size + _ORIGIN.size * has_origin
-    if len(value) < end or value[0] not in (codec.VERSION, _WITH_ORIGIN) or value[1] >= len(_STAGES):
+    if len(value) < end + has_above or version not in (codec.VERSION, _WITH_ORIGIN) or value[1] >= len(_STAGES):
         raise CorruptState("not a removal")
     _, stage, volume, turn, cookie, size, inodes = _REMOVAL.unpack_from(value)
     origin = Origin._make(_ORIGIN.unpack_from(value, _REMOVAL.size)) if has_origin else None
-    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), decode_accounts(value, end), origin)
+    above: tuple[int, ...] = ()
+    if has_above:
+        if not 0 < (count := value[end]) <= ABOVE_MAX or len(value) < end + _ABOVE[count].size:
+            raise CorruptState("not the directories of a removal")
+        above = _ABOVE[count].unpack_from(value, end)[1:]
+        end += _ABOVE[count].size
+    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), decode_accounts(value, end), origin, above)
 
 
 def decode_accounts(value: bytes, start: int) -> tuple[bytes, ...]:

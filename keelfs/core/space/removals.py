@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from keelfs.core import codec, keys
+from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.cluster import formats
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
@@ -72,6 +73,18 @@ class Removals:
         limited = [keys.tree(number) for number, account in path.items() if account.limits is not None]
         return tuple(limited[-budgets.DIRECTORIES_MAX :])
 
+    def old_place(self, directory: int) -> tuple[int, ...]:
+        """Return `Removal.above` for a removal from `directory`. From a removed tree, the way goes on at its old place."""
+        if not self._accounts.is_exact:
+            return ()
+        way = [*self._accounts.path(directory)]
+        for level in range(max(len(way) - _ENTRY_LEVELS, 0), len(way)):
+            if (removal := budgets.find(self._txn, way[level])) is not None:
+                way[level + 1 :] = removal.above
+                break
+        del way[budgets.ABOVE_MAX // 2 : -budgets.ABOVE_MAX // 2]
+        return (*way,)
+
     def limited_owners(self, inode: Inode) -> tuple[bytes, ...]:
         """The keys of the inode's owner and group, if they have limits."""
         _, user, group = self._accounts.of(inode)
@@ -112,9 +125,17 @@ class Removals:
         total = budgets.plus(Usage(*used(account)), overhang)
         return any(map(min, overhang, budgets.excess(total, account.limits.quota), strict=True))
 
-    def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...], origin: budgets.Origin | None = None) -> Inode:
+    def keep(
+        self,
+        inode: Inode,
+        cookie: int,
+        accounts: tuple[bytes, ...],
+        origin: budgets.Origin | None = None,
+        above: tuple[int, ...] = (),
+    ) -> Inode:
         """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""
-        budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts, origin))
+        removal = Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts, origin, above)
+        budgets.add(self._txn, inode.ino, removal)
         return self._set_trashed(inode, True)
 
     def release(self, inode: Inode) -> Inode:
@@ -140,14 +161,16 @@ class Removals:
         The inode is a new orphan, or the root of a *detached* tree, which is deleted in the background.
         """
         if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
-            accounts = directories_among(removal.accounts)
+            accounts, above = directories_among(removal.accounts), removal.above
             inode = self._set_trashed(inode, False)
             if self.unnamed.update(inode):
                 return inode
         else:
-            accounts = self.limited_above(inode.volume, parent)
-        if accounts or stage is Stage.LEAVING:
-            budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts))
+            accounts, above = self.limited_above(inode.volume, parent), self.old_place(parent)
+            if stage is Stage.ORPHAN and len(above) <= DEPTH_MAX + 1 and above == (*self._accounts.path(parent),):
+                above = ()  # the orphan's mark has them all, which saves most removals a record
+        if accounts or above or stage is Stage.LEAVING:
+            budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts, None, above))
         return inode
 
     def reweigh(self, inode: Inode) -> None:

@@ -119,7 +119,7 @@ def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost
     parent = source.inode.ino
     removals = ctx.accounting.removals
     if source.budgets is None:
-        source.budgets = removals.limited_above(inode.volume, parent)
+        source.budgets, source.old_place = removals.limited_above(inode.volume, parent), removals.old_place(parent)
     accounts = source.budgets + removals.limited_owners(inode)
     if accounts and not removals.may_keep(inode, accounts):
         return None
@@ -137,7 +137,8 @@ def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost
         trashed = _set_attribute(txn, ctx, trashed, FULL_NAME, name)
     if inode.uid and formats.has_0_6(txn):
         trashed = _set_attribute(txn, ctx, trashed, GATES, _gates_for(run, source, inode.uid) or None)
-    trashed = removals.keep(trashed, cookie, accounts, _origin(run, source) if formats.has_0_6(txn) else None)
+    origin = _origin(run, source) if formats.has_0_6(txn) else None
+    trashed = removals.keep(trashed, cookie, accounts, origin, source.old_place)
     directory.put_entry(txn, owner_dir.inode.ino, label, inode.ino, inode.mode >> 12, cookie)
     return Lost(trashed, (*arrivals, (run.touch(owner_dir, is_dir, cookie + 1), label)))
 

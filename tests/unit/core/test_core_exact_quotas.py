@@ -18,7 +18,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors, usage
 from keelfs.core.model import RENAME_RESTORE, Limits
 from keelfs.core.repair import plan
-from keelfs.core.space import links, quotas
+from keelfs.core.space import budgets, links, quotas
 from keelfs.core.space.accounts import DEFAULT_ID
 from tests.kit.core.core_world import World
 from tests.kit.core.soundness import require_sound
@@ -594,3 +594,82 @@ def test_a_file_in_a_tree_that_waits_for_its_deletion_cannot_grow_beyond_the_quo
     room = volume.room(ino)
     assert (volume.grow(ino, 4 + room + 1), volume.grow(ino, 4 + room)) == (errno.EDQUOT, 0)
     assert 12 <= room <= 32  # the quota, and the budget for removed files
+
+
+def delete_from_trash(volume: Volume, removal: e.Result) -> None:
+    kind = e.RmDir if removal.inode.is_dir else e.Unlink
+    assert not volume.do(kind(removal.inode.parent, removal.arrivals[-1][1], ROOT)).errno
+
+
+def sweep(volume: Volume, still_open: int, *victims: int) -> None:
+    if victims:
+        assert volume.serve(e.Sweep(volume.volume, 100, (still_open,), 1 << 62, victims=victims)).count
+    while volume.serve(e.Sweep(volume.volume, 100, (still_open,), 1 << 62)).count:
+        require_sound(volume.txn)
+
+
+def remove_with_directory(volume: Volume, way: str, tree: str, ino: int) -> None:
+    """Remove TREE, which has only the open file `sub/log`, so that nothing of it is left, not even in the trash."""
+    if way.startswith("tree"):
+        removal = volume.do(e.RemoveTree(*volume.place(tree), way == "tree deleted", ROOT))
+        victims = [removal.inode.ino]
+    else:
+        steps = (e.Unlink, f"{tree}/sub/log"), (e.RmDir, f"{tree}/sub"), (e.RmDir, tree)
+        removals = [volume.do(kind(*volume.place(path), ROOT)) for kind, path in steps]
+        victims = [removal.inode.ino for removal in reversed(removals)]
+        for removal in {"trash emptied": removals, "directories deleted": removals[1:]}.get(way, []):
+            delete_from_trash(volume, removal)
+    volume.waited_ns += 3 * 86400 * 10**9 * way.endswith("expired")
+    sweep(volume, ino, *(victims if way.endswith("evicted") else ()))
+
+
+@pytest.mark.parametrize("levels", [2, 20])
+@pytest.mark.parametrize(
+    "way",
+    ["tree deleted", "tree evicted", "tree expired", "no trash", "trash emptied", "directories deleted", "evicted", "expired"],
+)
+def test_a_later_quota_counts_an_open_file_whose_directory_is_gone(way: str, levels: int) -> None:
+    volume = Volume(f'{{"trash_days": {int(way != "no trash")}}}')
+    paths = ["/".join("d" * level) for level in range(1, levels + 1)]
+    volume.mkdir("other", *paths, tree := f"{paths[-1]}/tree", f"{tree}/sub")
+    ino = volume.file(f"{tree}/sub/log", 2)
+    sub = volume.resolve(f"{tree}/sub")
+    remove_with_directory(volume, way, tree, ino)
+    assert not volume.serve(e.Reap((sub,), 10)).errno
+    assert not volume.txn.get(keys.tree(sub))
+    volume.limit(paths[-1], 16)
+    assert not volume.serve(e.CountRemoved(ino, True)).errno
+    assert [volume.use(path) for path in ("other", "", *paths)] == [(0, 0), *[(2, 1)] * (levels + 1)]
+    assert (volume.grow(ino, 17), volume.grow(ino, 16)) == (errno.EDQUOT, 0)
+    require_sound(volume.txn)
+
+
+def test_an_open_file_counts_above_a_removed_tree_whose_parent_is_gone_before_the_sweep() -> None:
+    volume = Volume()
+    volume.mkdir("q", "q/in", "q/in/parent", "q/in/parent/tree")
+    volume.limit("q", 16)
+    ino = volume.file("q/in/parent/tree/log", 2)
+    assert not volume.do(e.RemoveTree(*volume.place("q/in/parent/tree"), True, ROOT)).errno
+    assert not volume.do(e.RmDir(*volume.place("q/in/parent"), ROOT)).errno
+    sweep(volume, ino)
+    assert not volume.serve(e.CountRemoved(ino, True)).errno
+    assert volume.use("q") == volume.use("q/in") == (2, 1)
+
+
+def test_a_deep_temporary_file_leaves_no_removal_when_it_gets_a_name() -> None:
+    volume = Volume()
+    volume.mkdir(*(paths := ["/".join("d" * level) for level in range(1, 21)]))
+    ino = volume.inode_of(e.TmpFile(volume.resolve(paths[-1]), 0o600, 0, USER)).ino
+    assert budgets.find(volume.txn, ino).above[0] == volume.resolve(paths[-1])
+    assert not volume.link(ino, "f")
+    assert budgets.find(volume.txn, ino) is None
+    volume.require_du()
+
+
+def test_removals_record_no_directories_before_finalize() -> None:
+    volume = Volume('{"trash_days": 1}', is_old=True)
+    volume.mkdir("tree")
+    inodes = volume.file("log", 1), volume.resolve("tree")
+    volume.unlink("log")
+    assert not volume.do(e.RemoveTree(*volume.place("tree"), True, ROOT)).errno
+    assert [volume.txn.get(keys.removal(ino))[0] for ino in inodes] == [codec.VERSION] * 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from itertools import pairwise
 
 import pytest
 
@@ -10,7 +11,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.space import links
+from keelfs.core.space import links, unnamed
 from keelfs.metaserver.background import recharger
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -134,3 +135,50 @@ async def test_a_session_that_is_away_after_a_restart_holds_only_earlier_files(t
         await until(lambda: not is_counted(harness, removed) and not is_counted(harness, temporary))
         assert not harness.server.leader_state.background.orphans.knows_openers(earlier)
         assert find(harness.server.store, earlier) is not None
+
+
+async def mkdir(peer, parent: int, name: bytes) -> int:
+    return ino_of(await peer.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755)))
+
+
+async def files_under_new_quota(stub, path: bytes) -> int:
+    account = admin_pb2.QuotaAccount(volume="vol", path=path)
+    await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, bytes=SIZE))
+    return (await stub.GetQuota(account)).files
+
+
+async def test_the_first_quota_counts_an_open_file_of_a_tree_that_was_deleted_before(tmp_path):
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await harness.make_volume(trash_days=1)
+        peer = await harness.peer()
+        tree = await mkdir(peer, await mkdir(peer, peer.root, b"q"), b"tree")
+        ino = ino_of(await peer.create(b"log", tree))
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/q/tree", skip_trash=True))
+        await until(lambda: find(harness.server.store, tree) is None)
+        await limit(harness)
+        await until(lambda: is_counted(harness, ino))
+        assert await files_under_new_quota(stub, b"/q") == 1
+
+
+@pytest.mark.parametrize("trash_days", [0, 1])
+async def test_a_removed_file_follows_its_directory_in_a_volume_without_limits(tmp_path, trash_days):
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await harness.make_volume(trash_days=trash_days)
+        peer, store = await harness.peer(), harness.server.store
+        places = [await mkdir(peer, peer.root, name) for name in (b"first", b"second", b"third")]
+        directory = await mkdir(peer, places[0], b"d")
+        ino, closed = [ino_of(await peer.create(name, directory)) for name in (b"log", b"closed")]
+        for name in (b"log", b"closed"):
+            assert not (await peer.change(unlink=pb.Unlink(parent=directory, name=name))).errno
+        await peer.send(pb.ClientFrame(released=[closed]))
+        await until(lambda: harness.server.leader_state.background.open_removals._uncounted == {ino})
+        for source, target in pairwise(places):
+            assert not (await peer.change(rename=pb.Rename(parent=source, name=b"d", parent2=target, name2=b"d"))).errno
+            await until(
+                lambda target=target: is_counted(harness, ino) and keys.tree(target) in unnamed.find(store, ino).accounts
+            )
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/third/d", skip_trash=True))
+        await until(lambda: find(store, directory) is None)
+        assert [await files_under_new_quota(stub, path) for path in (b"/first", b"/second", b"/third")] == [0, 0, 1]
+        await peer.send(pb.ClientFrame(released=[ino]))
+        await until(lambda: not is_counted(harness, ino))
