@@ -14,7 +14,7 @@ from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User
 from tests.kit.waiting import wait_for
 from tests.system.whole.identities import acting_as
-from tests.system.whole.model import AREAS, Place, is_directory, is_file, volume_of
+from tests.system.whole.model import AREAS, VOLUMES, Place, is_directory, is_file, volume_of
 from tests.system.whole.tree import difference, require_equal
 from tests.system.whole.world import RECOVERY_S, World
 
@@ -156,6 +156,14 @@ class Step:
             with (self.world.home / "refusals.txt").open("a") as refusals:
                 refusals.writelines(f"{self.number}: {attempt.stderr}" for attempt in attempts if attempt.returncode)
         return attempts[-1].stdout + attempts[-1].stderr * ("--json" not in words)
+
+    def claim_volumes(self) -> None:
+        """End the hold that follows a start of all servers. It would outlast the run, and nothing unused would be deleted.
+
+        Call this after a verb's own checks, which must pass without a claim.
+        """
+        for volume in VOLUMES:
+            self.command("volume", "claim", self.world.cluster.url_of(volume))
 
     def compare(self, place: Place, top: Path | None = None) -> None:
         """Require that this mount, or the one at `top`, shows a file or tree as the model has it."""

@@ -129,6 +129,7 @@ def lose_servers(step: Step) -> None:
     assert (refused := tokens.refused()) == {"saved"}, f"the restored cluster refuses these tokens: {refused}"
     changelog.check_restore(step)
     checks.compare_warm_mounts(step)
+    step.claim_volumes()
 
 
 @verb(Kind.ALONE, weight=0.25)
@@ -162,6 +163,7 @@ def promote_mirror_that_is_behind(step: Step) -> None:
     world.lose_servers()
     world.rebuild(_restore(step))
     changelog.check_restore(step)
+    step.claim_volumes()
 
 
 @verb(Kind.ALONE, weight=0.25)
@@ -185,8 +187,7 @@ def restore_earlier_state(step: Step) -> None:
     if step.model.has_future_log:  # `--until` would stop at the jump. A restored cluster starts a new log
         lose_servers(step)
     _go_back(step, mark, keeps_changelog=False)
-    for volume in VOLUMES:
-        step.command("volume", "claim", step.world.cluster.url_of(volume))
+    step.claim_volumes()
 
 
 @verb(Kind.ALONE, weight=0.25)

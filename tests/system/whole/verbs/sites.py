@@ -58,6 +58,7 @@ def switch_over_and_back(step: Step) -> None:
     world.cluster.unmount("proxied")
     step.model.ages.record_event("a switchover", *VOLUMES)
     world.leaders()
+    step.claim_volumes()
     world.await_archive()
 
 
@@ -83,6 +84,7 @@ def start_without_mirror(step: Step) -> None:
     _work(step)
     step.model.ages.record_event("a restart", *VOLUMES)
     world.leaders()
+    step.claim_volumes()
     world.await_archive()
 
 
@@ -111,6 +113,7 @@ def swap_mirrored_path(step: Step) -> None:
     world.leaders()
     step.command(*choose, is_logged=False)
     await_copy(world.cluster, world.mirror)
+    step.claim_volumes()
     world.await_archive()
 
 

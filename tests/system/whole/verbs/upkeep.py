@@ -48,7 +48,8 @@ def rotate_key(step: Step) -> None:
 
 @verb(Kind.UPKEEP, weight=2)
 def collect_garbage(step: Step) -> None:
-    step.command("gc", _some_volume(step), "--delete", "--older-than", "0s", "--jobs", 1, done="of deleted data stay")
+    output = step.command("gc", _some_volume(step), "--delete", "--older-than", "0s", "--jobs", 1, done="of deleted data stay")
+    assert "since the servers have started" not in output, f"gc tests nothing, because a verb lacks `claim_volumes`:\n{output}"
 
 
 @verb(Kind.UPKEEP, weight=1)
