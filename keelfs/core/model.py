@@ -29,6 +29,8 @@ LINK_MAX: Final = 2**31 - 1
 NAMES_MAX: Final = 65_000
 #: The maximum depth of directories below a volume's root. A path of PATH_MAX bytes has at most 2,048 levels.
 DEPTH_MAX: Final = 2304
+#: The maximum number of names in the path of a grant.
+GRANT_DEPTH_MAX: Final = 15
 #: Levels that a mount may add below a leased directory on its own. A rename leaves room for them (ops/rename.py).
 LEASED_LEVELS: Final = 64
 FILE_SIZE_MAX: Final = 2**57

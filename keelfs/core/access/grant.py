@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from keelfs.core.errors import FsError
-from keelfs.core.model import NAME_MAX
+from keelfs.core.model import GRANT_DEPTH_MAX, NAME_MAX
 from keelfs.core.model import Mode as Mode
 from keelfs.core.naming import DOTS, require_volume_name
 
@@ -26,7 +26,6 @@ NODE: Final = "node:"
 NAME: Final = re.compile(r"(node:)?[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
 BINDING: Final = re.compile(r"awaited|gone|<\d{1,20}|\d{1,20}\.-?\d{1,20}", re.ASCII)
 NAME_BYTES_MAX: Final = len(NODE) + 32
-DEPTH_MAX: Final = 15
 USERS_MAX: Final = 256
 GROUPS_MAX: Final = 1024  # as many as Active Directory gives a user
 NETWORKS_MAX: Final = 64
@@ -205,8 +204,8 @@ def _name(value: object) -> object:
 
 def _path(value: object) -> bytes:
     names = components(_typed(str, value).encode("utf-8", "surrogateescape"))
-    if len(names) > DEPTH_MAX or any(name in DOTS or len(name) > NAME_MAX or 0 in name for name in names):
-        raise ValueError(f"use at most {DEPTH_MAX} names of up to {NAME_MAX} bytes, without '..'")
+    if len(names) > GRANT_DEPTH_MAX or any(name in DOTS or len(name) > NAME_MAX or 0 in name for name in names):
+        raise ValueError(f"use at most {GRANT_DEPTH_MAX} names of up to {NAME_MAX} bytes, without '..'")
     return b"/".join(names)
 
 

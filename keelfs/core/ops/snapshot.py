@@ -17,14 +17,13 @@ from typing import Final
 
 from keelfs.base.shares import leaves_reserve, reserve_of
 from keelfs.core import codec, former_barriers, keys, numbers
-from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load_for, load_volume
 from keelfs.core.entry import CreateSnapshot, Cred, DeleteSnapshot, HoldSnapshot, Result, ScheduleSnapshots
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import is_owner
 from keelfs.core.inode.usage import ledger
-from keelfs.core.model import Inode
+from keelfs.core.model import GRANT_DEPTH_MAX, Inode
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.settings import user_snapshots
 from keelfs.core.snapshots import catalog, namespace, schedule
@@ -86,7 +85,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     if scope is Scope.USER and formats.has_0_6(txn):
         snapshot = snapshot._replace(barriers=former_barriers.above(txn, inode))
     arrivals = namespace.entries_of(txn, snapshot, inode)
-    ancestors = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
+    ancestors = ctx.accounting.above(inode.ino)[1:][-1 - GRANT_DEPTH_MAX :] if scope is Scope.USER else []
     catalog.add(txn, snapshot._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(ancestors)))
     return Result(inode=inode, first=number, arrivals=arrivals)
 

@@ -7,14 +7,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.cluster import formats
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.inode.usage import bytes_of, cost_of, once
-from keelfs.core.model import AT, Inode, Usage, inode_from
+from keelfs.core.model import AT, GRANT_DEPTH_MAX, Inode, Usage, inode_from
 from keelfs.core.space import budgets, doubts
 from keelfs.core.space.accounts import Account, OpenAccounts, add, used
 from keelfs.core.space.budgets import Removal, Stage
@@ -167,7 +166,7 @@ class Removals:
                 return inode
         else:
             accounts, above = self.limited_above(inode.volume, parent), self.old_place(parent)
-            if stage is Stage.ORPHAN and len(above) <= DEPTH_MAX + 1 and above == (*self._accounts.path(parent),):
+            if stage is Stage.ORPHAN and len(above) <= GRANT_DEPTH_MAX + 1 and above == (*self._accounts.path(parent),):
                 above = ()  # the orphan's mark has them all, which saves most removals a record
         if accounts or above or stage is Stage.LEAVING:
             budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts, None, above))

@@ -11,11 +11,11 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.errors import CorruptState
+from keelfs.core.model import GRANT_DEPTH_MAX
 
 _HEADS: Final = (b"\x01", b"\x01\x01")
-_LEVELS: Final = DEPTH_MAX + 1  # Only the root and the levels that a grant's path can name are recorded.
+_LEVELS: Final = GRANT_DEPTH_MAX + 1  # Only the root and the levels that a grant's path can name are recorded.
 _LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
 
 
