@@ -309,7 +309,8 @@ class FileIo:
         else:
             writers = ()
             is_uncached = 0 < self.direct_read_bytes <= size_of(attr) or (
-                (is_shared or file.writing == APPENDS) and (self._is_changing(file) or _has_no_cached_reads(file))
+                (is_shared or file.is_followed or file.writing == APPENDS)
+                and (self._is_changing(file) or _has_no_cached_reads(file))
             )
             if cache.kernel is not None:
                 self._attrs.pin(ino)
@@ -883,11 +884,15 @@ def _looks_mapped(file: OpenFile, offset: int, length: int) -> bool:
 
 
 def _has_no_cached_reads(file: OpenFile) -> bool:
-    """Return whether the kernel may have too large a size, which nothing can lower while the file has its cached writers."""
-    if not file.cached_writers or file.in_kernel is None:
+    """Return whether the kernel may have too large a size, for which a cached read could be refused.
+
+    Nothing can lower it beside cached writers, and beside earlier cached readers the attempt can fail.
+    """
+    if file.in_kernel is None:
         return False
     kernel = file.in_kernel.kernel
-    return kernel.old_size(file.ino) > file.size and not kernel.can_reset(file.ino)
+    is_in_use = file.cached_writers > 0 or (file.is_followed and kernel.maps_uncached)
+    return is_in_use and kernel.old_size(file.ino) > file.size and not kernel.can_reset(file.ino)
 
 
 def _is_at_end(file: OpenFile, offset: int) -> bool:

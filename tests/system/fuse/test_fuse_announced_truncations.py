@@ -14,6 +14,7 @@ import pytest
 from tests.kit.forks import Fork
 from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, frozen
+from tests.kit.real.page_cache import reads_through_cache
 from tests.kit.real.pod_traits import Trait
 from tests.kit.real.users import become
 from tests.kit.waiting import wait_for
@@ -130,3 +131,20 @@ def test_a_sidecar_serves_new_readers_of_a_shortened_file_beside_an_idle_writer(
             assert early.read(10) == RECORD[:10]
             os.truncate(there, len(RECORD))
             assert [here.read_bytes() for _ in range(3)] == [RECORD] * 3
+
+
+@pytest.mark.full
+@pytest.mark.needs("fuse-direct-mmap")
+def test_a_sidecar_spares_new_readers_the_errors_of_an_earlier_one(home: Path) -> None:
+    """Regression: once the writers had gone, a new reader shared its attempts to lower the kernel's size, which can fail."""
+    require("fuse", "other-users", "fusermount3")
+    with Cluster(home) as cluster, all_kinds(cluster) as mounts:
+        here, there = mounts["sidecar"].path / "log", mounts["root"].path / "log"
+        there.write_bytes(RECORD * 20)
+        with open(here, "rb") as early:
+            assert early.read(10) == RECORD[:10]
+            for count in (15, 10):  # the second is announced, and shows the mount that it cannot reset the size
+                os.truncate(there, count * len(RECORD))
+            assert not reads_through_cache(here)
+            assert here.read_bytes() == 10 * RECORD
+        assert reads_through_cache(here)
