@@ -66,17 +66,24 @@ class Removals:
 
     def limited_above(self, volume: int, directory: int) -> tuple[bytes, ...]:
         """Return the account keys of the directories whose budgets pay for removals from `directory`."""
+        return self._limited_on(volume, self._accounts.path(directory))
+
+    def payers_and_place(self, volume: int, directory: int) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        """Return `limited_above` and `Removal.above`. It takes one walk, because each counts against the limit of a run."""
         path = self._accounts.path(directory)
+        return self._limited_on(volume, path), self._old_place(path)
+
+    def _limited_on(self, volume: int, path: dict[int, Account]) -> tuple[bytes, ...]:
         if records := _removals_above(self._txn, volume, [[*path]], detached=True):
             return directories_among(records[0].accounts)
         limited = [keys.tree(number) for number, account in path.items() if account.limits is not None]
         return tuple(limited[-budgets.DIRECTORIES_MAX :])
 
-    def old_place(self, directory: int) -> tuple[int, ...]:
-        """Return `Removal.above` for a removal from `directory`. From a removed tree, the way goes on at its old place."""
+    def _old_place(self, path: Iterable[int]) -> tuple[int, ...]:
+        """From a removed tree, the way goes on at its old place."""
         if not self._accounts.is_exact:
             return ()
-        way = [*self._accounts.path(directory)]
+        way = [*path]
         for level in range(max(len(way) - _ENTRY_LEVELS, 0), len(way)):
             if (removal := budgets.find(self._txn, way[level])) is not None:
                 way[level + 1 :] = removal.above
@@ -165,8 +172,9 @@ class Removals:
             if self.unnamed.update(inode):
                 return inode
         else:
-            accounts, above = self.limited_above(inode.volume, parent), self.old_place(parent)
-            if stage is Stage.ORPHAN and len(above) <= GRANT_DEPTH_MAX + 1 and above == (*self._accounts.path(parent),):
+            path = self._accounts.path(parent)  # only once, as in `payers_and_place`
+            accounts, above = self._limited_on(inode.volume, path), self._old_place(path)
+            if stage is Stage.ORPHAN and len(above) <= GRANT_DEPTH_MAX + 1 and above == (*path,):
                 above = ()  # the orphan's mark has them all, which saves most removals a record
         if accounts or above or stage is Stage.LEAVING:
             budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts, None, above))

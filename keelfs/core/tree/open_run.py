@@ -50,7 +50,7 @@ class OpenDirectory:
     is_removed: bool | None = None  # caches OpenRun.is_removed
     has_trash: bool | None = None  # caches trash.is_enabled_for
     budgets: tuple[bytes, ...] | None = None  # caches Removals.limited_above
-    old_place: tuple[int, ...] = ()  # caches Removals.old_place, along with `budgets`
+    old_place: tuple[int, ...] = ()  # caches Removal.above, along with `budgets`
     gates: dict[int, bytes] = field(default_factory=dict)  # caches the encoded gates on the way here, by user
     way: bytes | None = None  # caches trash.way_to
 

@@ -119,7 +119,7 @@ def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost
     parent = source.inode.ino
     removals = ctx.accounting.removals
     if source.budgets is None:
-        source.budgets, source.old_place = removals.limited_above(inode.volume, parent), removals.old_place(parent)
+        source.budgets, source.old_place = removals.payers_and_place(inode.volume, parent)
     accounts = source.budgets + removals.limited_owners(inode)
     if accounts and not removals.may_keep(inode, accounts):
         return None

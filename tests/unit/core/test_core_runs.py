@@ -270,7 +270,9 @@ def test_a_long_run_of_removals_deep_in_a_tree_fails_with_e2big() -> None:
     names = [b"%d" % n for n in range(256)]
     assert not world.do(run_of(*[file(deepest, name, 0) for name in names])).errno
     assert world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names])).errno == errno.E2BIG
-    assert not world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names[:50]])).errno
+    # The limit is that of 0.5.0, whose log must be applied alike.
+    assert world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names[:73]])).errno == errno.E2BIG
+    assert not world.do(run_of(*[ops.Unlink(deepest, name, ROOT) for name in names[:72]])).errno
 
 
 def test_a_run_of_creates_clears_setuid_only_on_files_with_data() -> None:
