@@ -235,7 +235,9 @@ class Plan:
             elif target.ino == place.directory and not inode.flags & TRASHED:  # it comes back with its tree
                 if step is version and new_name:
                     raise RestoreRefused(place, errno.EINVAL, "its directory is in the trash too; name another directory")
-                target = self._targets[inode.ino] = Target(inode.ino, target.after)
+                target = Target(inode.ino, target.after)
+                if inode.is_dir:  # naming a file must not earn the right to link it
+                    self._targets[inode.ino] = target
             else:
                 target = self._requested_step(step, place, target, new_name if step is version and new_name else step.name)
         assert target is not None

@@ -75,8 +75,8 @@ class Scene:
     def restore(self, *paths, **request):
         return self.stub.RestoreRemoved(admin_pb2.RestoreRemovedRequest(volume="vol", paths=paths, **request))
 
-    async def restore_as(self, uid, path):
-        request = admin_pb2.RestoreRemovedRequest(paths=[path], user={"uid": uid, "gid": uid})
+    async def restore_as(self, uid, *paths):
+        request = admin_pb2.RestoreRemovedRequest(paths=paths, user={"uid": uid, "gid": uid})
         await self.peer.read(admin_call=pb.AdminCall(method="RestoreRemoved", request=request.SerializeToString()))
         return admin_pb2.RestoreRemovedReply.FromString((await self.peer.read(admin_call=pb.AdminCall())).data)
 
@@ -364,6 +364,22 @@ async def test_a_user_gets_the_earlier_links_of_a_tree_or_their_names(tmp_path, 
         await scene.remove_tree(b"top/a", uid=1000, gid=1000)
         reply = await scene.restore_as(1000, b"top/a")
         assert (reply.lost_link_paths, b"top/a/b/f2" in scene.live()) == (lost, not lost)
+
+
+async def test_naming_a_file_of_a_tree_gives_no_right_to_link_it(tmp_path):
+    user = pb.Cred(uid=1000, gid=1000)
+    async with scene_in(tmp_path) as scene:
+        for path, cred in ((b"top", None), (b"top/a", user), (b"top/a/b", None), (b"top/a/d", None)):
+            ino_of(await scene.peer.change(mkdir=pb.MkDir(**scene.place(path), mode=0o777, cred=cred)))
+        await scene.make(b"top/a/d/f1")
+        ino_of(
+            await scene.peer.change(setattr=pb.SetAttr(ino=scene.live()[b"top/a/d/f1"], valid=SetAttrValid.MODE, mode=0o600))
+        )
+        await scene.link(b"top/a/d/f1", b"top/a/b/f2")
+        ino_of(await scene.peer.change(unlink=pb.Unlink(**scene.place(b"top/a/b/f2"), cred=user)))
+        await scene.remove_tree(b"top/a", uid=1000, gid=1000)
+        reply = await scene.restore_as(1000, b"top/a", b"top/a/d/f1")
+        assert (reply.lost_link_paths, b"top/a/b/f2" in scene.live()) == ([b"top/a/b/f2"], False)
 
 
 async def test_a_directory_that_stays_gets_its_hard_links_back(tmp_path):
