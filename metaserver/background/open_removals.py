@@ -155,8 +155,7 @@ class OpenRemovals:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            self._uncounted.difference_update(ino for ino in self._maybe_closed if not self._open_files.held(ino))
-            self._maybe_closed.clear()
+            self._forget_closed()
             if self._needs_survey:
                 await self._survey()
             if self._last_names:
@@ -169,7 +168,12 @@ class OpenRemovals:
                 if due := [*filter(None, map(self._operation, batch))]:
                     await self._log(due)
                 await asyncio.sleep(0)
+                self._forget_closed()  # other volumes can keep this loop running
             self._still_counted()
+
+    def _forget_closed(self) -> None:
+        self._uncounted.difference_update(ino for ino in self._maybe_closed if not self._open_files.held(ino))
+        self._maybe_closed.clear()
 
     async def _survey(self) -> None:
         self._needs_survey = False
