@@ -190,7 +190,12 @@ TABLE: Final = (
     ),
     KeyKind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     KeyKind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
-    KeyKind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; time, remover, way; account keys"),
+    KeyKind(
+        REMOVAL,
+        "removal",
+        "ino u64",
+        "stage, volume, turn, cookie, bytes, inodes; time, remover, way; directories above the old place; account keys",
+    ),
     KeyKind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
     KeyKind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
     KeyKind(SNAPSHOT, "snapshot", "volume u32, slot u16", "version u8, JSON"),
