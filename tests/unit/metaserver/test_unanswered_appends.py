@@ -22,6 +22,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.files import file_table
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import FATTR_MODE, FATTR_SIZE
 from keelfs.client.session import slice_service
@@ -295,7 +296,8 @@ async def test_an_overwrite_before_an_append_extends_a_truncated_file(log: Log) 
     assert await log.contents() == bytes(50) + b"x" * 10 + OWN
 
 
-async def test_only_a_change_during_the_commit_costs_a_request(log: Log) -> None:
+async def test_only_a_change_during_the_commit_costs_a_request(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_table, "NEW_SIZE_AFTER_S", 3600)  # that timer asks too, whenever a slow machine gets to it
     await log.append(b"unsent")
     await log.append_elsewhere(OTHER)
     with log.reads() as requests:
