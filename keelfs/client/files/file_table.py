@@ -223,7 +223,7 @@ class FileTable:
     async def _close_reported(
         self, closing: Awaitable[None] | None, reported: asyncio.Future[pb.Response] | None, handle: Handle
     ) -> None:
-        """Finish the close of a changing file, so that its next reader on another mount gets the page cache."""
+        """Finish the close of a log, so that its next reader on another mount gets the page cache and can map it."""
         try:
             await result_of(closing)
             if reported is not None and not reported.done():

@@ -7,7 +7,7 @@ may then expect to map the file on another mount. So a close ends the report unl
 and a duplicate of the closed one renews it.
 
 Most files are written in place and closed at once. They cost no message, because such a write is reported only by an fsync, or
-after it has waited for REPORT_AFTER_S.
+after it has waited for REPORT_AFTER_S. Nor does their close wait for the end of a report, which forbids no mapping.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ class Writers:
             self._delay(file, REPORT_AFTER_S)
 
     def end(self, file: OpenFile) -> bool:
-        """Record a close. Returns whether that ends a report."""
+        """Record a close. Returns whether that ends a report of appends."""
         file.writing = NONE
         self._delayed.pop(file, None)
-        if was_reported := bool(self._reported.pop(file.ino, None)):
+        if reported := self._reported.pop(file.ino, NONE):
             self._meta.report_writers(pb.Writers(ended=[file.ino]))
-        return was_reported
+        return reported == APPENDS
 
     def renew_later(self, file: OpenFile, *, has_duplicates: bool) -> None:
         """Record the answer to a close. An appender that is still there after a while is a duplicate of the closed one."""

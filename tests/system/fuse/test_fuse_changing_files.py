@@ -98,6 +98,7 @@ def test_a_file_that_is_written_in_place_bypasses_the_cache_only_on_other_mounts
         os.fsync(writer)
         assert [reads_through_cache(path) for path in paths] == [False, True]
         assert mapped(paths[0]) == b"new" + DATA[3:]
+    os.utime(paths[1])  # a request, which follows the end of the report
     assert reads_through_cache(paths[0])
 
 
