@@ -76,6 +76,10 @@ class AccessTimes:
         if len(self._unreported) >= BATCH_MAX:
             self._on_alarm()
 
+    def withdraw(self, ino: int) -> None:
+        """Drop an unreported read, because a program sets the access time, and the report would replace that."""
+        self._unreported.pop(ino, None)
+
     def note_implied_read(self, ino: int) -> None:
         """Record a read for which the kernel has sent no READ.
 

@@ -199,6 +199,8 @@ class Attributes:
             if not is_allowed or await self._io.trash.is_sealed(ino, caller):
                 return attr
             valid = FATTR_KILL_SUIDGID
+        if valid & FATTR_ATIME:
+            self._io.times.withdraw(ino)
         request = pb.Request()
         change = request.setattr  # filled in place: nested constructors take three times as long
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid

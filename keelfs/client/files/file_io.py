@@ -79,7 +79,7 @@ class FileIo:
         self._writers = cache.writers
         self._open_cache = cache.opens
         self._cache = cache
-        self._times = times
+        self.times = times
         self.sync = False  # every file is written as with O_SYNC
         self.kernel_syncs = False  # the kernel knows that, and follows each write with an fsync
         self.direct_read_bytes = 0  # see FileSystemOptions
@@ -318,7 +318,7 @@ class FileIo:
             flags |= os.O_SYNC
         if access != os.O_WRONLY:
             file.has_pages |= keeps_pages
-            self._times.note_open(file, attr, is_read_unseen=keeps_pages and not flags & os.O_NOATIME)
+            self.times.note_open(file, attr, is_read_unseen=keeps_pages and not flags & os.O_NOATIME)
         fh = self._handles.open_file(file, flags | DIRECT_IO if is_uncached else flags, writers)
         if is_shared and file.has_page_readers and (in_kernel := cache.kernel_file(file)) is not None:
             cache.following.begin(ino, in_kernel.kernel)
@@ -449,11 +449,11 @@ class FileIo:
         current_flags = flags_of(fh) if flags is None else flags
         if not current_flags & os.O_NOATIME:
             file.atime_due = False
-            self._times.note(file.ino)
+            self.times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int, flags: int | None) -> Sequence[Buffer]:
         file = await self._table.current(ino, fh)
-        self._times.note_reader(file)  # the file may have been opened before a takeover
+        self.times.note_reader(file)  # the file may have been opened before a takeover
         if file.atime_due:
             self._count_read(file, fh, flags)
         file.has_pages = True
@@ -798,7 +798,7 @@ class FileIo:
                 _, response = await self._change_range(target, offset2, pb.Request(copy_range=change, writers=self._named(fh2)))
                 count = response.bytes_done
         if count and not flags_of(fh) & os.O_NOATIME:
-            self._times.note_implied_read_if_due(ino)
+            self.times.note_implied_read_if_due(ino)
         await self._finish_range(ino2, fh2)
         return count
 
