@@ -125,6 +125,7 @@ class Item(_message.Message):
     TRIM_LOST_CHANGES_FIELD_NUMBER: _builtins.int
     COUNT_REMOVED_FIELD_NUMBER: _builtins.int
     NOTE_TENANT_FIELD_NUMBER: _builtins.int
+    RECORD_WAYS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
     session: _builtins.int
@@ -340,6 +341,10 @@ class Item(_message.Message):
         """Records that a directory is a tenant's."""
 
     @_builtins.property
+    def record_ways(self) -> Global___RecordWays:
+        """Records the ways of the next entries of the trash from before format 11."""
+
+    @_builtins.property
     def incomplete(self) -> Global___Incomplete:
         """Makes a client's rename fail. It is outside `client`, so that only the leader can set it."""
 
@@ -401,14 +406,15 @@ class Item(_message.Message):
         trim_lost_changes: Global___TrimLostChanges | None = ...,
         count_removed: Global___CountRemoved | None = ...,
         note_tenant: Global___NoteTenant | None = ...,
+        record_ways: Global___RecordWays | None = ...,
         incomplete: Global___Incomplete | None = ...,
         machine: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "count_removed", b"count_removed", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "incomplete", b"incomplete", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_lost_changes", b"note_lost_changes", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "note_tenant", b"note_tenant", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "trim_lost_changes", b"trim_lost_changes", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "count_removed", b"count_removed", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "incomplete", b"incomplete", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_lost_changes", b"note_lost_changes", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "note_tenant", b"note_tenant", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "record_ways", b"record_ways", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "trim_lost_changes", b"trim_lost_changes", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "count_removed", b"count_removed", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "incomplete", b"incomplete", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "machine", b"machine", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_lost_changes", b"note_lost_changes", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "note_tenant", b"note_tenant", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "trim_lost_changes", b"trim_lost_changes", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "count_removed", b"count_removed", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "expire_receipts", b"expire_receipts", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "incomplete", b"incomplete", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "machine", b"machine", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_lag", b"note_lag", "note_lost_changes", b"note_lost_changes", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "note_session", b"note_session", "note_tenant", b"note_tenant", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "record_ways", b"record_ways", "release_deletions", b"release_deletions", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "trim_lost_changes", b"trim_lost_changes", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts", "note_session", "note_lag", "release_deletions", "note_lost_changes", "trim_lost_changes", "count_removed", "note_tenant"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "expire_receipts", "note_session", "note_lag", "release_deletions", "note_lost_changes", "trim_lost_changes", "count_removed", "note_tenant", "record_ways"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -529,6 +535,23 @@ class NoteTenant(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NoteTenant: _TypeAlias = NoteTenant  # noqa: Y015
+
+@_typing.final
+class RecordWays(_message.Message):
+    """Records the ways of the next entries of the trash from before format 11. The state says which these are."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordWays: _TypeAlias = RecordWays  # noqa: Y015
 
 @_typing.final
 class CountRemoved(_message.Message):

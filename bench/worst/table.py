@@ -652,6 +652,7 @@ WITHOUT_ROW: Final = {
         "Admin.DismissLostChanges",
     ),
     "it rewrites one record of a bounded size": ("NoteSession", "NoteTenant"),
+    "a step reads 500 entries and directories, and the rest of one way": ("RecordWays",),
     "it charges the directories above one file, as a create does": ("CountRemoved",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -811,6 +811,12 @@ class NoteTenant(Op):
     ino: Ino
 
 
+@operation("record_ways", "ops.record_ways.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=11,
+    volume="none", sent=None)  # fmt: skip
+class RecordWays(Op):
+    """Record the ways of the next entries of the trash from before format 11."""
+
+
 @operation("drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="of_clone", sent=None)  # fmt: skip
 class DropClone(Op):

@@ -275,6 +275,7 @@ BACKUP_LAG: Final = b"Mlag"  # since when the backups lack changes, while they a
 RELEASED: Final = b"Mreleased"  # with a volume: up to when its deletions do not wait for the backups
 AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a move from a group with higher versions
 UNCOUNTED: Final = b"Mlinks"  # hard links of files with higher numbers may not be counted yet (space/links.py)
+UNRECORDED: Final = b"Mways"  # entries of the trash with higher numbers may lack their way (ops/record_ways.py)
 
 MOVES: Final = MOVE + b"v"
 RECEIVED: Final = MOVE + b"k"

@@ -14,6 +14,7 @@ from keelfs.core.entry import Reap
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.background.old_trash import OldTrash
 from keelfs.metaserver.background.open_removals import OpenRemovals
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
@@ -81,6 +82,7 @@ class BackgroundWork:
             store, writes, tables.open_files, self.orphans, share, tables.reservations.unlimited
         )
         self.earlier_trees: Final = EarlierTrees(store, writes, share)
+        self.old_trash: Final = OldTrash(store, writes, share)
         tables.open_files.on_free = self._on_free
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes_wanted: Final[set[int]] = set()  # see Deleter.wanted
@@ -105,6 +107,7 @@ class BackgroundWork:
         tasks.start("reaper", self.orphans.run)
         tasks.start("open removed files", self.open_removals.run)
         tasks.start("trees in the trash", self.earlier_trees.run)
+        tasks.start("old trash", self.old_trash.run)
         tasks.start("sweeper", self.sweeper.run)
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
         undisputed = self.marks.require_undisputed

@@ -179,6 +179,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.background.orphans,
             self.background.open_removals,
             self.background.earlier_trees,
+            self.background.old_trash,
             self.background.sweeper,
             self.background.deletes,
             self.tables.reservations,

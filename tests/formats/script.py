@@ -317,5 +317,8 @@ def _plant_rare_records(log: Recorder, mount: Session) -> None:
     log.plant(keys.UNCOUNTED, codec.encode_counter(file))
     log.serve(ops.CountRemoved(mount.send(tmpfile={"parent": top.ino, "mode": 0o600}).inode.ino, True))
     log.serve(ops.NoteTenant(top.ino))
+    log.plant(keys.UNRECORDED, codec.encode_counter(file))
+    log.serve(ops.RecordWays())
+    log.plant(keys.UNRECORDED, codec.encode_counter(file))
     damaged = log.serve(_new_volume("damaged")).first
     log.plant(keys.quarantine(damaged), quarantine.encode(quarantine.Quarantine(77, log.wall_ns, "unlink")))

@@ -10,11 +10,11 @@ import contextlib
 import errno
 
 from keelfs.core import codec, former_barriers, keys
-from keelfs.core.cluster import formats, moves
+from keelfs.core.cluster import formats
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.ops import record_ways
 from keelfs.core.space import links
-from keelfs.core.tree import old_places
 from keelfs.core.txn import WriteTxn
 
 
@@ -25,12 +25,9 @@ def apply(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
     txn.put(keys.FORMAT, codec.encode_counter(op.format))
     if before < formats.V0_6 <= op.format:
         links.begin_migration(txn)
-        volumes = [keys.short_at(key, 1) for key, _ in txn.scan(keys.VOLUME)]
-        volumes = [
-            volume for volume in volumes if not moves.is_frozen(txn, volume) and txn.get(keys.quarantine(volume)) is None
-        ]
-        for volume in volumes:
+        for volume in [keys.short_at(key, 1) for key, _ in txn.scan(keys.VOLUME)]:
             with contextlib.suppress(CorruptState):  # one damaged volume must not prevent the upgrade of the others
-                former_barriers.record_missing(txn, volume)
-        old_places.record_ways(txn, set(volumes))
+                if record_ways.may_change(txn, volume):
+                    former_barriers.record_missing(txn, volume)
+        record_ways.step(txn, 0)
     return Result()

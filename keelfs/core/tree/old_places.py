@@ -7,22 +7,19 @@ directory, whenever that was closed or opened.
  - Now: the way follows removed directories to their own old places.
  - Then: the removal has stored the gates of the way with the entry (trash.GATES), unless the owner removed it.
  - If a directory of the way is gone for good, the stored gates decide alone.
- - A removal before format 11 has stored no gates. Raising the format records a digest of the way instead, and the entry is left
-   to root if its way differs from that, if it has no digest, or if a directory of the way is gone.
+ - A removal before format 11 has stored no gates. After the format is raised, a digest of the way is recorded instead
+   (ops/record_ways.py). The entry is left to root if its way differs from that, if it was passed over or comes from a dump, or
+   if a directory of the way is gone.
  - A mount of a subdirectory starts below some directories, and these do not count.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Container
-from itertools import islice
 from typing import Final
 
-from keelfs.core import keys
+from keelfs.core import codec, keys
 from keelfs.core.cluster import formats
 from keelfs.core.entry import Cred
-from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors, gates
 from keelfs.core.inode.gates import Gate
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
@@ -30,13 +27,10 @@ from keelfs.core.inode.lookup import find
 from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
-from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.txn import ReadTxn
 
 #: Decoding this many bytes of an ACL is as much work as reading a directory.
 _ACL_BYTES_PER_STEP: Final = 64
-#: The entries and directories that `record_ways` reads at most. It runs in one entry of the log, which must end well within an
-#: election timeout.
-_RECORDING_STEPS_MAX: Final = 10_000
 
 
 def has_hidden_entries(directory: Inode) -> bool:
@@ -55,25 +49,6 @@ def gates_above(txn: ReadTxn, ino: int, uid: int) -> list[Gate]:
     """Return a user's gates above a directory, or none if the way to the volume's root is not known."""
     above = [*trash.walk_up(txn, ino)]
     return [] if above[-1] is None else gates.of_path(txn, above[1:], uid)
-
-
-def record_ways(txn: WriteTxn, volumes: Container[int]) -> None:
-    """Give these volumes' entries from before format 11 the digest of their present way, so that no change can reveal them."""
-    ways: dict[int, bytes] = {}
-    steps = 0
-    for key, value in [*islice(txn.scan(keys.REMOVAL), _RECORDING_STEPS_MAX)]:
-        if (steps := steps + 1) > _RECORDING_STEPS_MAX:
-            return
-        with contextlib.suppress(CorruptState, ValueError):  # damage must not prevent the upgrade
-            removal = budgets.decode_removal(value)
-            entry = find(txn, keys.number_at(key)) if removal.volume in volumes else None
-            if entry is None or not entry.uid or not entry.flags & TRASHED:
-                continue
-            if (old_place := trash.former_parent(txn, entry)) not in ways:
-                ways[old_place] = trash.way_to(txn, old_place)
-                steps += sum(1 for _ in trash.walk_up(txn, old_place))
-            origin = budgets.Origin(entry.ctime_ns, budgets.UNKNOWN, ways[old_place])
-            txn.put(key, budgets.encode_removal(removal._replace(origin=origin)))
 
 
 class OldPlaces:
@@ -108,18 +83,22 @@ class OldPlaces:
         return (removal := budgets.find(self._txn, entry.ino)) is not None and removal.known_origin is not None
 
     def _has_recorded_way(self, entry: Inode) -> bool:
-        """Whether the way to an entry's old place is still the one that `record_ways` has found."""
+        """Whether the way to an entry's old place is the one that record_ways has found, or is about to find."""
         removal = budgets.find(self._txn, entry.ino)
-        if removal is None or removal.origin is None:
+        if removal is None:
             return False
+        if removal.origin is None:
+            reached = self._txn.get(keys.UNRECORDED)
+            return reached is not None and codec.decode_counter(reached) < entry.ino
         if (old_place := trash.former_parent(self._txn, entry)) not in self._ways:
             self._ways[old_place] = trash.way_to(self._txn, old_place)
         return trash.NO_WAY != removal.origin.way == self._ways[old_place]
 
     def passed_then(self, entry: Inode) -> bool:
         """Whether the user passes the gates that the removal has stored."""
-        if entry.flags & TRASHED and formats.has_0_6(self._txn) and not self._has_gates(entry):
-            return self._has_recorded_way(entry)
+        lacks_gates = entry.flags & TRASHED and formats.has_0_6(self._txn) and not self._has_gates(entry)
+        if lacks_gates and not self._has_recorded_way(entry):
+            return False
         stored = self._txn.get(keys.xattr(entry.ino, trash.GATES)) if entry.xattr_list else None
         return all(gate.passes(self._cred) or gate in self._above_top() for gate in gates.decode(stored or b""))
 

@@ -195,8 +195,16 @@ def way_to(txn: ReadTxn, ino: int) -> bytes:
 
     While it stays the same, a file in the directory is accessible to the same users.
     """
+    return digest_of(way_up(txn, ino))
+
+
+def way_up(txn: ReadTxn, ino: int) -> list[Inode | None]:
+    return [*walk_up(txn, ino, levels=_GATE_LEVELS_MAX)]
+
+
+def digest_of(way: list[Inode | None]) -> bytes:
     digest = hashlib.blake2b(digest_size=budgets.WAY_BYTES)
-    for ancestor in walk_up(txn, ino, levels=_GATE_LEVELS_MAX):
+    for ancestor in way:
         if ancestor is None:
             return NO_WAY
         digest.update(_WAY_STEP.pack(ancestor.ino, ancestor.uid, ancestor.gid, ancestor.mode, ancestor.acl))

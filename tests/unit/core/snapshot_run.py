@@ -185,6 +185,7 @@ class Run:
             (1, lambda: e.Recharge(rng.choice(self.numbers(keys.BACKLOG) or (file,)))),
             (1, lambda: e.CountRemoved(rng.choice(self.numbers(keys.ORPHAN) or (file,)), rng.random() < 0.7)),
             (1, lambda: e.NoteTenant(self.place()[0])),
+            (1, e.RecordWays),
             (1, self.change_classes),
             (1, lambda: e.FinishDeletes(self.numbers(keys.DELETE_QUEUE))),
             (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),

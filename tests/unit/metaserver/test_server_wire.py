@@ -162,6 +162,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.Recharge, U64),
     st.builds(ops.CountRemoved, U64, st.booleans()),
     st.builds(ops.NoteTenant, U64),
+    st.just(ops.RecordWays()),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
     st.just(ops.RaiseFormat(formats.NEWEST)),
     st.just(ops.LeaveVolume(1, 5, 2, 1 << 60, 3, (b"I1", b"I2"), "why")),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import random
@@ -20,16 +21,20 @@ from keelfs.core.entry import ROOT, Cred
 from keelfs.core.inode import acl, gates, permission
 from keelfs.core.inode.inode_flags import BARRED
 from keelfs.core.model import Inode
+from keelfs.core.ops import record_ways
 from keelfs.core.snapshots import catalog, namespace
-from keelfs.core.tree import old_places, trash
+from keelfs.core.space import budgets
+from keelfs.core.tree import trash
 from keelfs.core.tree.old_places import OldPlaces
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.access.trash_rights import TrashRights
+from keelfs.metaserver.background.old_trash import OldTrash
 from keelfs.protocol.listing_cursor import ListingCursor
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.core.core_world import World
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
 from tests.unit.core.core_script import Script
 from tests.unit.metaserver.access.intruder import intrude
 from tests.unit.metaserver.access.neighbourhood import Scene
@@ -104,7 +109,7 @@ def test_opening_a_directory_reveals_no_entry_of_format_10_once_the_format_is_ra
     script = _team(10)
     older, world = _remove(script), script.world
     if not is_recorded:
-        monkeypatch.setattr(old_places, "_RECORDING_STEPS_MAX", 0)
+        monkeypatch.setattr(record_ways, "may_change", lambda *_: False)
     world.serve(ops.RaiseFormat(formats.NEWEST))
     assert _admitted(script, older) == [False, False, is_recorded]
     script.run("create /team/d/f 644")
@@ -115,6 +120,53 @@ def test_opening_a_directory_reveals_no_entry_of_format_10_once_the_format_is_ra
     assert (_admitted(script, older), _admitted(script, newer)) == ([False, False, False], [False, False, True])
     rights = TrashRights(world.txn, reads.getattr(world.txn, world.root))
     assert rights.shows(older)  # to root
+
+
+def test_the_owner_reaches_a_large_trash_of_format_10_during_and_after_its_recording(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record_ways, "STEP", 5)
+    script, entries = _team(10), []
+    for _ in range(9):
+        entries.append(_remove(script))
+        script.run("create /team/d/f 644")
+        script.run(f"chown /team/d/f {OWNER} 100")
+    world, steps = script.world, 0
+    world.serve(ops.RaiseFormat(formats.NEWEST))
+    newer = _remove(script)
+    origin = budgets.find(world.txn, newer.ino).origin
+    while keys.UNRECORDED in world.txn.data:
+        assert [_admitted(script, entry) for entry in entries] == 9 * [[False, False, True]]
+        assert not world.serve(ops.RecordWays()).errno
+        steps += 1
+    assert steps > 1
+    assert [_admitted(script, entry) for entry in entries] == 9 * [[False, False, True]]
+    assert budgets.find(world.txn, newer.ino).origin == origin
+    script.run("chmod /team 777")
+    assert [_admitted(script, entry) for entry in entries] == 9 * [[False, False, False]]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_the_leader_records_all_ways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool) -> None:
+    monkeypatch.setattr(record_ways, "STEP", 1)
+    async with secured(tmp_path) as site:
+        await site.apply(ops.RaiseFormat(formats.OLDEST))
+        await site.admin.make_volume(trash_days=1)
+        peer, store = await site.admin.peer(), site.server.store
+        files, cred = [], pb.Cred(uid=OWNER, gid=100, skip_checks=True)
+        for _ in range(5):
+            files.append(ino_of(await peer.change(create=pb.Create(parent=peer.root, name=b"f", mode=0o644, cred=cred))))
+            ino_of(await peer.change(unlink=pb.Unlink(parent=peer.root, name=b"f", cred=cred)))
+        with monkeypatch.context() as stalled:
+            if is_interrupted:
+                stalled.setattr(OldTrash, "_step", lambda _: stall.set() or asyncio.Event().wait())
+            stall = asyncio.Event()
+            await site.apply(ops.RaiseFormat(formats.NEWEST))
+            if is_interrupted:
+                await stall.wait()
+        if is_interrupted:
+            assert budgets.find(store, files[-1]).origin is None
+            site.admin.fail_over()
+        await until(lambda: store.get(keys.UNRECORDED) is None)
+        assert [budgets.find(store, ino).origin.remover for ino in files] == 5 * [budgets.UNKNOWN]
 
 
 def test_opening_a_directory_reveals_no_snapshot_of_format_10_once_the_format_is_raised() -> None:

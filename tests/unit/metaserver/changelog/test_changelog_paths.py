@@ -37,6 +37,7 @@ HOUSEKEEPING = {
     "recharge",
     "count_removed",
     "note_tenant",
+    "record_ways",
     "change_classes",
     "set_lock",
     "cancel_lock",
