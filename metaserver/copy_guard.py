@@ -18,11 +18,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import hashlib
 import os
 import re
 import socket
 import struct
+import uuid
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -41,6 +43,8 @@ _BLOCK_DEVICES: Final = Path("/sys/dev/block")
 _DISK_ID_FILES: Final = ("wwid", "device/wwid", "serial", "loop/backing_file")
 #: These give each clone its own f_fsid. Others derive it from the copied contents, or from a number that a reboot may change.
 _CLONING_FILE_SYSTEMS: Final = ("btrfs", "zfs")
+_BTRFS_IOC_FS_INFO: Final = 0x8400941F
+_BTRFS_INFO: Final = struct.Struct("16x16s992x")  # of struct btrfs_ioctl_fs_info_args: fsid
 _DISK_ID_MAX: Final = 4096
 #: The host name that Docker and Podman choose for each new container.
 _CONTAINER_NAME: Final = re.compile(r"[0-9a-f]{12}")
@@ -113,14 +117,17 @@ def surroundings(directory: Path) -> dict[str, str]:
     programs not to expose that ID.
     """
     number = directory.stat().st_dev
-    device = (_BLOCK_DEVICES / f"{os.major(number)}:{os.minor(number)}").resolve()
+    devices = [(_BLOCK_DEVICES / f"{os.major(number)}:{os.minor(number)}").resolve()]
     traits = {"path": os.fspath(directory.resolve()), "device": str(number), "kind": "machine"}
-    traits["disks"] = " ".join(sorted(set(_disk_ids(device))))
-    if (mapped := _text(device / "dm/uuid", _DISK_ID_MAX)).startswith("LVM-"):  # a snapshot shares the disks of its origin
-        traits["logical volume"] = mapped
     with contextlib.suppress(OSError):
         if (mount := mount_table.mount_holding(directory.resolve())) is not None and mount.fstype in _CLONING_FILE_SYSTEMS:
             traits["subvolume"] = str(os.statvfs(directory).f_fsid)
+            if mount.fstype == "btrfs":
+                devices = _btrfs_devices(directory)
+    traits["disks"] = " ".join(sorted({disk for device in devices for disk in _disk_ids(device)}))
+    mapped = sorted("".join(_text(device / "dm/uuid", _DISK_ID_MAX).split()) for device in devices)
+    # A snapshot shares the disks of its origin.
+    traits["logical volume"] = " ".join(name for name in mapped if name.startswith("LVM-"))
     if pods.in_pod():
         traits |= {"kind": "pod", "pod": os.environ.get("POD", ""), "namespace": _text(_NAMESPACE_FILE)}
     else:
@@ -134,11 +141,22 @@ def surroundings(directory: Path) -> dict[str, str]:
 def is_elsewhere(before: Mapping[str, str], now: Mapping[str, str]) -> bool:
     """Whether two results of `surroundings` are of different machines, or of different disks of one machine."""
     changed = {name for name in before.keys() & now.keys() if before[name] != now[name]}
-    for name in changed & {"cards", "disks"}:
+    for name in changed & {"cards", "disks", "logical volume"}:
         if not set(before[name].split()).isdisjoint(now[name].split()):
             changed.remove(name)  # one was added or replaced
     # A rename changes only the path, and a reboot may change only the device's number.
     return bool(changed - {"path", "device"}) or changed == {"path", "device"}
+
+
+def _btrfs_devices(directory: Path) -> list[Path]:
+    """Return the directories in sysfs of the block devices under a Btrfs, whose st_dev names none. Raises OSError."""
+    info, fd = bytearray(_BTRFS_INFO.size), os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.ioctl(fd, _BTRFS_IOC_FS_INFO, info)
+    finally:
+        os.close(fd)
+    [fsid] = _BTRFS_INFO.unpack(info)
+    return [link.resolve() for link in Path(f"/sys/fs/btrfs/{uuid.UUID(bytes=fsid)}/devices").iterdir()]
 
 
 def _disk_ids(device: Path) -> Iterator[str]:

@@ -7,8 +7,9 @@ import errno
 import os
 import shutil
 import socket
+import subprocess
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -386,6 +387,34 @@ def test_the_id_of_a_subvolume_reveals_a_clone_at_the_same_path(
             return copy_guard.surroundings(tmp_path)
 
     assert [copy_guard.is_elsewhere(mounted(1), mounted(fsid)) for fsid in (1, 2)] == [False, is_elsewhere]
+
+
+@pytest.mark.full
+@pytest.mark.needs("disks", "mkfs.btrfs")
+@pytest.mark.parametrize("disks", [1, 2])
+def test_a_clone_of_whole_btrfs_disks_is_noticed_at_the_same_path(tmp_path: Path, disks: int) -> None:
+    def run(*command: str | Path) -> str:
+        return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+
+    def mounted(name: str, *, is_new: bool = False) -> dict[str, str]:
+        with ExitStack() as stack:
+            loops = []
+            for image in sorted((tmp_path / name).iterdir()):
+                loops.append(run("losetup", "--find", "--show", image))
+                stack.callback(run, "losetup", "--detach", loops[-1])
+            if is_new:
+                run("mkfs.btrfs", "--quiet", *loops)
+            run("mount", "-o", ",".join(f"device={loop}" for loop in loops), loops[0], tmp_path / "data")
+            stack.callback(run, "umount", tmp_path / "data")
+            return copy_guard.surroundings(tmp_path / "data")
+
+    for name in ("data", "original"):
+        (tmp_path / name).mkdir()
+    for number in range(disks):
+        run("truncate", "--size=256M", tmp_path / "original" / str(number))
+    original = mounted("original", is_new=True)
+    run("cp", "-r", tmp_path / "original", tmp_path / "clone")
+    assert [copy_guard.is_elsewhere(original, mounted(name)) for name in ("original", "clone")] == [False, True]
 
 
 def test_a_pod_is_the_same_on_every_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
