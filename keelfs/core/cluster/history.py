@@ -76,7 +76,7 @@ def decode(value: bytes) -> Position:
 
 def witness_of(value: bytes) -> int:
     """Return the witness of a value that `decode` accepts, or 0 if it has none."""
-    return int.from_bytes(value[_POSITION.size :], signed=True)
+    return int(_WITNESS.unpack_from(value, _POSITION.size)[0]) if len(value) > _POSITION.size else 0
 
 
 def decode_record(key: bytes, value: bytes) -> Position:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from keelfs.core.tree.trash import GATES
 from tests.kit.waiting import wait_for
 from tests.system.whole import expiry
 from tests.system.whole.ages import DAY_NS, SKIP_NS
@@ -262,6 +263,12 @@ def expire_unread(step: Step) -> None:
     enforce(step, [Policy(directory, unused)], fails_over=step.pick([True, False, False]))
 
 
+def _gates(entry: Path) -> dict[str, bytes]:
+    """Return the attribute that the trash may add to an entry that is not root's. access.py checks what it admits."""
+    names = os.listxattr(entry, follow_symlinks=False) if entry.lstat().st_uid else []
+    return {name: os.getxattr(entry, name, follow_symlinks=False) for name in names if name == GATES.decode()}
+
+
 def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
     """Set policies, run them, and remove them. Require that exactly the model's entries have gone to the trash."""
     model, outer = step.model, policies[0].directory
@@ -295,7 +302,8 @@ def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> 
             if stat.S_ISDIR(entry.mode):
                 assert trash[ino].lstat().st_ino == ino
             else:
-                require_equal(trash[ino], {".": replace(entry, links=int(trash[ino].name == place.name))})
+                links = int(trash[ino].name == place.name)
+                require_equal(trash[ino], {".": replace(entry, links=links, xattrs=entry.xattrs | _gates(trash[ino]))})
         expiry.remove(model, place)
     for top in VOLUMES.values():
         step.compare(top)
