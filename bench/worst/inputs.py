@@ -66,7 +66,8 @@ class Inputs:
         self.root = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME)
         self.top = ino_of(self.root.do("mkdir", parent=self.root.attached.root, name=TENANT.encode(), mode=0o777))
         make_missing(leader.plan.certs, TENANT, (), ())
-        grant = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, TENANT.encode(), quotas=True)
+        # The deepest directories have no path that a snapshot could record, so only `snapshots` opens theirs to a tenant.
+        grant = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, TENANT.encode(), quotas=True, snapshots=True)
         self.admin.call("Admin.AddGrant", grant_json=grants.encode(grant))
         self.limit(self.top)
         self.tenant = self.session()
