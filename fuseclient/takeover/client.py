@@ -15,6 +15,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import LocalChange
 from keelfs.client.lease.router import Router
+from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.volume_url import VolumeUrl
@@ -57,6 +58,8 @@ class RecordedSession(Session):
         self._records = records
         self._changes = records.changes
         self.position = records.position
+        # A time in the future is from the clock of another time namespace. The machine's start is always a safe bound.
+        self.served_s = served_s if (served_s := records.slots.served_s()) <= lease_time() else 0.0
         # Files with inherited writes whose commit conditions (see `make_conditional`) will be recorded at the next attach.
         self._unrecorded: set[int] = set()
 
@@ -154,6 +157,10 @@ class RecordedSession(Session):
     def set_position(self, position: bytes) -> None:
         self._records.set_position(position)
         super().set_position(position)
+
+    def set_served(self, served_s: float) -> None:
+        self._records.slots.set_served(served_s)
+        super().set_served(served_s)
 
     def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
         # Update the records before `take` lets the session acknowledge these seqs. EINPROGRESS is not a final answer: the

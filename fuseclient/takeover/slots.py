@@ -1,6 +1,7 @@
 """The file of the takeover records. They are in shared memory, and survive a crash of the process at any instruction.
 
-    header, 64 KiB      magic, format version; at 64: whether records are missing; from 1024: the slot size of each slab
+    header, 64 KiB      magic, format version; at 64: whether records are missing; from 1024: the slot size of each slab;
+                        from 2048: when the servers last served each section's volume
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
     slot                kind (0: free), checksum, order, two lengths, head, data
 
@@ -36,6 +37,8 @@ _MAGIC: Final = b"KeelTkvr"
 _START: Final = struct.Struct("<8sI")
 _INCOMPLETE_AT: Final = 64
 _TABLE_AT: Final = 1024
+_SERVED_AT: Final = 2048
+_SERVED: Final = struct.Struct("<d")
 _HEADER_BYTES: Final = 64 << 10
 _SMALLEST, _LARGEST = 3, 16  # size classes: a slot of class k has 17 * 2**k bytes
 _SLAB_BYTES: Final = 17 << _LARGEST
@@ -210,6 +213,16 @@ class Section:
         self.put_table, self.table, self.memory = slots.put_table, slots.table, slots.memory
         last_order = records[-1].order if records else number << _ORDER_BITS
         self.next_order = itertools.count(last_order + 1).__next__
+        self._served_at = _SERVED_AT + number * _SERVED.size
+
+    def served_s(self) -> float:
+        """Return the last value of `set_served`, or 0."""
+        return float(_SERVED.unpack_from(self.memory, self._served_at)[0]) if self._served_at < _HEADER_BYTES else 0.0
+
+    def set_served(self, served_s: float) -> None:
+        """Save Session.served_s. It is in the header, so that renewals need no free space."""
+        if self._served_at < _HEADER_BYTES:
+            self.memory[self._served_at : self._served_at + _SERVED.size] = _SERVED.pack(served_s)
 
 
 def _slots_of(slab: int, size_class: int) -> range:

@@ -65,6 +65,7 @@ def write() -> None:
         RecordedSet(section, kinds.UNREPORTED).save(2, 1 << 5)
         volume = _volume(slots, [])
         volume.set_keyless(True)
+        volume.slots.set_served(1234.5)
         volume.held.save(11, b"born 1st")
         volume.held.save(12, b"born 2nd", is_lost=True)
         volume.held.set_unchecked(True)
@@ -91,6 +92,7 @@ def read() -> dict[str, Any]:
         assert 2 * PAGE_NUMBERS + 5 in inodes
         volume = _volume(slots, stored)
         volume.held.attach(held := HeldInodes())
+        served_s = volume.slots.served_s()
         notes = WorkerNotes(section)
         for record in stored:
             if record.kind == kinds.NOTE:
@@ -103,5 +105,6 @@ def read() -> dict[str, Any]:
     if writers:  # since 0.6.0
         heads["writers of a handle"] = repr(writers)
         heads["is keyless"] = repr(volume.keyless_slot is not None)
+        heads["last served"] = repr(served_s)
         heads["held inodes"] = repr((sorted(held.births.keys()), held.lost, held.is_unchecked))
     return heads | {name: repr(value.unpack_from(notes.inherited[name.encode()])) for name, value in _NOTES.items()}

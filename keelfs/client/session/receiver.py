@@ -55,7 +55,6 @@ class FrameReceiver:
         self.lease = CacheLease()
         self.connected = False
         self.answered = 0
-        self._served_s = 0.0  # when the last granted attach or renewal was sent. A successor knows only the machine's start
         self._former_ends_s = 0.0  # when the previous stream's lease expires; reset by the next stream
         self._session = session
         self._sender = sender
@@ -78,7 +77,8 @@ class FrameReceiver:
     def begin_lease(self, connection: AttachedStream) -> None:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(connection.asked_s) if connection.attached.renews else CacheLease()
-        self._former_ends_s, self._served_s = 0.0, connection.asked_s
+        self._former_ends_s = 0.0
+        self._session.set_served(connection.asked_s)
         self._rest_s = min(_REST_S, connection.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
         self._ticks.reset(TICK_S)
 
@@ -96,7 +96,7 @@ class FrameReceiver:
 
     def absent_s(self) -> float:
         """Return the longest time that may have passed since a node last served this client."""
-        return lease_time() - self._served_s
+        return lease_time() - self._session.served_s
 
     async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
         """Send and receive until the stream ends, or another node turns out to be the leader.
@@ -151,7 +151,7 @@ class FrameReceiver:
         if frame.renewed:
             self._renewals += 1
             # Not the time of the frame's arrival, because the process may have been frozen since the frame was sent.
-            self._served_s = lease.renewal_sent_s or self._served_s
+            self._session.set_served(lease.renewal_sent_s or self._session.served_s)
             lease.renewed()
             self._wake_waiters()
         if not self._deferred_frames and not (lease.rests and frame.responses):

@@ -88,6 +88,8 @@ class Session:
         self.last_id = 0
         #: The highest position in history that the service has shown, in this session or an earlier one.
         self.position = b""
+        #: The `lease_time` at which the last granted attach or renewal was sent, in this session or an earlier one.
+        self.served_s = 0.0
         self._screen: Callable[[pb.Request], bool] | None = None
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
@@ -283,6 +285,9 @@ class Session:
     def set_position(self, position: bytes) -> None:
         """Remember a position. Call this before anything that came with it is used."""
         self.position = position
+
+    def set_served(self, served_s: float) -> None:
+        self.served_s = served_s
 
     def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
         """Complete the requests that these responses answer. Responses to unknown requests are ignored."""
