@@ -203,7 +203,7 @@ class RecordedClient(MetaClient):
         self._records = records
         self._loop = asyncio.get_running_loop()
         self._due: list[tuple[_Answer, pb.Response]] = []
-        records.held.attach(self.held_inodes)
+        records.held.attach(self.held_inodes, records.written_inodes())
 
     def change(self, request: pb.Request) -> _Answer:
         """Make a change, or return its recorded outcome if an earlier worker has made it for the same request."""

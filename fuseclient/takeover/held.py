@@ -5,23 +5,66 @@ See keelfs/client/session/held_inodes.py. A record for each inode would take eig
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
 from keelfs.client.session.held_inodes import HELD_MAX, HeldInodes
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord
+from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord, Slots
 
 _FREE, _HELD, _LOST = range(3)
 _ENTRY: Final = kinds.HELD_ENTRY
 _TABLE_ENTRIES: Final = 2000  # this almost fills a slot
 
 
+class HeldMarks:
+    """What a successor must know about the tables of all volumes: whether they are complete, and whether inodes may be lost.
+
+    The tables count as complete only while an ALL_HELD record exists. Only a mount's first worker adds it. Dropping it needs no
+    space, and it also goes whenever the tables are discarded.
+    """
+
+    def __init__(self, slots: Slots) -> None:
+        self.is_partial = True  # whether this worker has inherited incomplete tables
+        self._slots = slots
+        self._slot: int | None = None
+        self._with_lost: set[int] = set()  # the sections
+
+    def load(self, record: SlotRecord) -> None:
+        self._slot, self.is_partial = record.slot, False
+
+    def begin(self, section: Section) -> None:
+        """Call this for a new mount, whose kernel holds nothing yet."""
+        self._slot, self.is_partial = section.put(kinds.ALL_HELD, section.next_order(), b""), False
+        if self._slot == MISSING:
+            self.set_incomplete()
+
+    def set_incomplete(self) -> None:
+        if self._slot is not None:
+            self._slots.drop(self._slot)
+            self._slot = None
+
+    @property
+    def has_lost(self) -> bool:
+        return self._slots.has_lost
+
+    def set_has_lost(self, section: int, has_lost: bool) -> None:
+        if has_lost:
+            self._with_lost.add(section)
+            self._slots.has_lost = True
+        elif section in self._with_lost:
+            self._with_lost.remove(section)
+            if not self.is_partial:  # otherwise nobody knows when the kernel has forgotten the last lost inode
+                self._slots.has_lost = bool(self._with_lost)
+
+
 class RecordedInodes:
     """Implements HeldLog."""
 
-    def __init__(self, slots: Section) -> None:
+    def __init__(self, slots: Section, marks: HeldMarks) -> None:
         self._slots = slots
+        self._marks = marks
         self._memory = slots.memory
         self._tables: list[int] = []  # their slots
         self._offsets: dict[int, int] = {}  # of the entries, by inode
@@ -33,6 +76,7 @@ class RecordedInodes:
     def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.UNCHECKED:
             self._unchecked_slot = record.slot
+            self.set_has_lost(True)
         else:
             self._add_table(record.slot)
 
@@ -45,19 +89,31 @@ class RecordedInodes:
                 self._free.append(offset)
             else:
                 self._offsets[ino] = offset
+                if state == _LOST:
+                    self.set_has_lost(True)
 
-    def attach(self, held: HeldInodes) -> None:
-        """Add the recorded inodes to `held`, and record its changes from now on."""
+    def attach(self, held: HeldInodes, written: Collection[int] = ()) -> None:
+        """Add the recorded inodes to `held`, and record its changes from now on.
+
+        `written` has the inodes that the recorded session is writing.
+        """
         for ino, offset in self._offsets.items():
             state, _, birth = _ENTRY.unpack_from(self._memory, offset)
             held.births.put(ino, birth)
             if state == _LOST:
                 held.lost[ino] = birth
         held.is_unchecked, held.log = self._unchecked_slot is not None, self
+        held.is_partial = self._marks.is_partial
+        if held.is_partial and self._marks.has_lost:
+            # A rollback ends the session. So once the check is over, the session writes only inodes that have passed it.
+            held.lose_all(() if held.is_unchecked else written)
+        held.update_has_lost()
 
     def save(self, ino: int, birth: bytes, *, is_lost: bool = False) -> None:
         if (offset := self._offsets.get(ino)) is None:
             if not (self._free or self._grow()):
+                if not self._is_closed:
+                    self._marks.set_incomplete()
                 return
             offset = self._offsets[ino] = self._free.pop()
         # The state is stored last, so that a crash cannot leave half an entry. `pack_into` would clear it first.
@@ -67,6 +123,7 @@ class RecordedInodes:
     def _grow(self) -> bool:
         """Provide free entries. Returns False if there is no room."""
         if len(self._offsets) >= HELD_MAX:
+            self._marks.set_incomplete()
             for ino in [*islice(self._offsets, _TABLE_ENTRIES)]:
                 self.drop(ino)
         elif self._skips:
@@ -92,9 +149,14 @@ class RecordedInodes:
             self._slots.drop(self._unchecked_slot)
             self._unchecked_slot = None
 
+    def set_has_lost(self, has_lost: bool) -> None:
+        if not self._is_closed:  # another volume may have the section's number by now
+            self._marks.set_has_lost(self._slots.number, has_lost)
+
     def close(self) -> None:
         """Drop all records and stop adding new ones, because their section is about to be removed."""
         self.set_unchecked(False)
+        self.set_has_lost(False)
         for slot in self._tables:
             self._slots.drop(slot)
         self._tables, self._offsets, self._free, self._is_closed = [], {}, [], True

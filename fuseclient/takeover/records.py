@@ -10,6 +10,7 @@ The invariants are T1 to T7 in docs/internals/invariants.md.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import struct
@@ -23,14 +24,15 @@ from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.client.files.open_files import flags_of
+from keelfs.client.session.held_inodes import named_inodes
 from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
-from keelfs.fuseclient.takeover.held import RecordedInodes
+from keelfs.fuseclient.takeover.held import HeldMarks, RecordedInodes
 from keelfs.fuseclient.takeover.inode_sets import RecordedSet
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
-from keelfs.fuseclient.takeover.slots import DamagedRecords, Section, SlotRecord, Slots
+from keelfs.fuseclient.takeover.slots import MISSING, DamagedRecords, Section, SlotRecord, Slots
 from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME, TreeNotes
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
@@ -61,7 +63,13 @@ class VolumeRecords:
     """The records of one volume's session. Implements LockLog (files/locks.py)."""
 
     def __init__(
-        self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, records: list[SlotRecord]
+        self,
+        slots: Section,
+        requests: RecordedRequests,
+        space: WriteSpace,
+        marks: HeldMarks,
+        prefix: str,
+        records: list[SlotRecord],
     ) -> None:
         """Load a volume's records. Raises DamagedRecords.
 
@@ -82,7 +90,7 @@ class VolumeRecords:
         self.position = b""  # Session.position, which outlasts the session
         self._position_slot: int | None = None
         self.unreported, self.cached = RecordedSet(slots, kinds.UNREPORTED), RecordedSet(slots, kinds.CACHED)
-        self.held = RecordedInodes(slots)
+        self.held = RecordedInodes(slots, marks)
         self._load(records)
         #: The locks of earlier workers, even if their session turns out to have ended.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
@@ -93,6 +101,13 @@ class VolumeRecords:
         opened = {handle.ino for handle in self.handles.values()}
         #: The files that a successor has to open again.
         self.inherited_inodes = opened | {file.ino for file in self.writes.files} | {key.ino for key in self.locks}
+
+    def written_inodes(self) -> set[int]:
+        """Return the inodes that have recorded writes, handles that can write, or changes under leases."""
+        changes = (*self.changes.sent.values(), *self.changes.unsent.values())
+        leased = {ino for change in changes if change.request.at_ns for ino in named_inodes(change.request)}
+        writable = {handle.ino for fh, handle in self.handles.items() if flags_of(fh) & os.O_ACCMODE}
+        return leased | writable | {file.ino for file in self.writes.files}
 
     def _load(self, records: list[SlotRecord]) -> None:
         changes: list[SlotRecord] = []
@@ -168,6 +183,10 @@ class VolumeRecords:
     def set_position(self, position: bytes) -> None:
         """Record the highest position in history that was shown. An empty one drops the record."""
         slot = self.slots.put(kinds.POSITION, self.slots.next_order(), position) if position else None
+        if slot == MISSING and self._position_slot not in (None, MISSING):
+            # Use the old position's slot. Even a successor that discards the records needs a position to notice a rollback.
+            self._replace_position(position, MISSING)
+            slot = self.slots.put(kinds.POSITION, self.slots.next_order(), position)
         self._replace_position(position, slot)
 
     def _replace_position(self, position: bytes, slot: int | None) -> None:
@@ -284,6 +303,7 @@ class TakeoverRecords:
         self.slots = slots
         self.attached: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
+        self.held_marks = HeldMarks(slots)
         sections: dict[int, list[SlotRecord]] = {}
         for record in slots.load():
             sections.setdefault(record.section, []).append(record)
@@ -295,6 +315,7 @@ class TakeoverRecords:
             kinds.TRIES: self.requests.load,
             kinds.REQUEST: self.requests.load_copy,
             kinds.NOTE: self.notes.load,
+            kinds.ALL_HELD: self.held_marks.load,
         }
         try:
             for record in records:
@@ -313,7 +334,7 @@ class TakeoverRecords:
             raise DamagedRecords("some records belong to no volume")
 
     def _volume(self, section: Section, prefix: str, records: list[SlotRecord]) -> VolumeRecords:
-        return VolumeRecords(section, self.requests, self.space, prefix, records)
+        return VolumeRecords(section, self.requests, self.space, self.held_marks, prefix, records)
 
     @property
     def handles(self) -> dict[int, OpenHandle]:
@@ -357,7 +378,9 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
     with failing_as(f"cannot use the takeover records {path}"):
         if not continues:
             path.unlink(missing_ok=True)
-            return _read(path)
+            records = _read(path)
+            records.held_marks.begin(records.top.slots)
+            return records
         try:
             if not path.exists():
                 raise DamagedRecords("it is missing")
@@ -373,8 +396,20 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         records.notes.set(kinds.LOST_REQUESTS_NOTE, b"1")
         records.top.changes.note_loss()
         records.tree.set_loss(ANY_VOLUME, is_due=True)
+        if path.exists():
+            _salvage(path, records)
         draft.replace(path)
     return records
+
+
+def _salvage(path: Path, records: TakeoverRecords) -> None:
+    """Copy from damaged records what reveals a rollback, as far as it is readable. The kernel still holds its inodes."""
+    with contextlib.suppress(DamagedRecords), contextlib.closing(Slots(path)) as damaged:
+        records.slots.has_lost = damaged.has_lost
+        records.top.slots.set_served(Section(damaged, 0).served_s())
+        for record in damaged.load_remains():
+            if record.kind == kinds.POSITION and not record.section:
+                records.top.set_position(record.head)
 
 
 def _read(path: Path) -> TakeoverRecords:

@@ -42,7 +42,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
     getattrs = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in records.inherited_inodes}
     await asyncio.gather(*getattrs.values(), return_exceptions=True)
     errors = {ino: error for ino, answer in getattrs.items() if (error := answer.exception()) is not None}
-    _abandon_files(records, errors | {ino: gone(ino) for ino in errors if ino in meta.held_inodes.lost})
+    _abandon_files(records, errors | {ino: gone(ino) for ino in errors if meta.held_inodes.is_lost(ino)})
     attrs = {ino: answer.result().attr for ino, answer in getattrs.items() if answer.exception() is None}
     open_files = _reopen_files(records, worker, files, attrs)
     for file in open_files:

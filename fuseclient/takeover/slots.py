@@ -1,7 +1,7 @@
 """The file of the takeover records. They are in shared memory, and survive a crash of the process at any instruction.
 
-    header, 64 KiB      magic, format version; at 64: whether records are missing; from 1024: the slot size of each slab;
-                        from 2048: when the servers last served each section's volume
+    header, 64 KiB      magic, format version; at 64: whether records are missing; at 65: whether held inodes may be lost;
+                        from 1024: the slot size of each slab; from 2048: when each section's volume was last served
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
     slot                kind (0: free), checksum, order, two lengths, head, data
 
@@ -36,6 +36,7 @@ MISSING: Final = -1  # the slot of a record for which there was no room
 _MAGIC: Final = b"KeelTkvr"
 _START: Final = struct.Struct("<8sI")
 _INCOMPLETE_AT: Final = 64
+_HAS_LOST_AT: Final = 65
 _TABLE_AT: Final = 1024
 _SERVED_AT: Final = 2048
 _SERVED: Final = struct.Struct("<d")
@@ -90,6 +91,10 @@ class Slots:
         """Return all records, sorted by section and age. Call this once, before `put`. Raises DamagedRecords."""
         if self._map[_INCOMPLETE_AT]:
             raise DamagedRecords("it had no room for some records")
+        return self.load_remains()
+
+    def load_remains(self) -> list[SlotRecord]:
+        """Like `load`, but also if some records are missing."""
         records = []
         for slab, size_class in enumerate(self._sizes):
             if size_class and not _SMALLEST <= size_class <= _LARGEST:
@@ -146,6 +151,15 @@ class Slots:
     @property
     def memory(self) -> mmap.mmap:
         return self._map
+
+    @property
+    def has_lost(self) -> bool:
+        """The mark of held.py. It is in the header, so it needs no free space."""
+        return bool(self._map[_HAS_LOST_AT])
+
+    @has_lost.setter
+    def has_lost(self, has_lost: bool) -> None:
+        self._map[_HAS_LOST_AT] = has_lost
 
     def drop(self, slot: int) -> None:
         if slot == MISSING:

@@ -13,6 +13,7 @@ from keelfs.client.session.held_inodes import HeldInodes
 from keelfs.fuseclient.kernel.truncations import _mark
 from keelfs.fuseclient.passthrough.records import _COPY_VALUE, _HANDLE_VALUE, _NUMBER
 from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.held import HeldMarks
 from keelfs.fuseclient.takeover.inode_sets import RecordedSet
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 from keelfs.fuseclient.takeover.records import VolumeRecords
@@ -51,7 +52,7 @@ def _volume(slots: Slots, stored: list[SlotRecord]) -> VolumeRecords:
     """Load the second section, whose records have no filler."""
     records = [record for record in stored if record.section == 2]
     section = Section(slots, 2, records)
-    return VolumeRecords(section, RecordedRequests(section), WriteSpace({}), "", records)
+    return VolumeRecords(section, RecordedRequests(section), WriteSpace({}), HeldMarks(slots), "", records)
 
 
 def write() -> None:
@@ -69,6 +70,8 @@ def write() -> None:
         volume.held.save(11, b"born 1st")
         volume.held.save(12, b"born 2nd", is_lost=True)
         volume.held.set_unchecked(True)
+        volume.held.set_has_lost(True)
+        HeldMarks(slots).begin(section)
         notes = WorkerNotes(section)
         for name, value in _NOTES.items():
             notes.set(name.encode(), bytes(range(value.size)))
@@ -90,6 +93,7 @@ def read() -> dict[str, Any]:
         unreported.load(by_kind[kinds.UNREPORTED])
         unreported.attach(inodes := NumberSet())
         assert 2 * PAGE_NUMBERS + 5 in inodes
+        marks = kinds.ALL_HELD in by_kind, slots.has_lost
         volume = _volume(slots, stored)
         volume.held.attach(held := HeldInodes())
         served_s = volume.slots.served_s()
@@ -106,5 +110,6 @@ def read() -> dict[str, Any]:
         heads["writers of a handle"] = repr(writers)
         heads["is keyless"] = repr(volume.keyless_slot is not None)
         heads["last served"] = repr(served_s)
+        heads["marks of the held inodes"] = repr(marks)
         heads["held inodes"] = repr((sorted(held.births.keys()), held.lost, held.is_unchecked))
     return heads | {name: repr(value.unpack_from(notes.inherited[name.encode()])) for name, value in _NOTES.items()}

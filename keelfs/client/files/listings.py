@@ -473,7 +473,7 @@ class Listings:
         self._dirs.grown(directory, len(entries))
 
     def _learn(self, ino: int, raw: bytes, tick: int) -> Attr | None:
-        if self._cache.held.lost and self._cache.held.is_taken(Attr(raw)):
+        if self._cache.held.has_lost and self._cache.held.is_taken(Attr(raw)):
             return None
         attr = self._attrs.put(ino, Attr(raw), tick)
         files = self._cache.files

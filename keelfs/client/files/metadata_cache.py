@@ -134,7 +134,7 @@ class MetadataCache:
         """Cache attributes from the answer to a request sent at `tick`. Returns the newest known ones."""
         attr = parse(raw)
         ino = attr.ino
-        if self.held.lost and self.held.is_taken(attr):
+        if self.held.has_lost and self.held.is_taken(attr):
             return attr
         newest = self.attrs.put(ino, attr, tick)
         if ino == self.root:

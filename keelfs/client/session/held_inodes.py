@@ -9,18 +9,20 @@ Rules
  - A request that names a lost inode fails with ESTALE.
  - A new inode with that number is neither cached nor handed out, until the lost one is no longer held.
  - The kernel holds its inodes across a takeover, so a HeldLog passes all this on to the next process.
+ - If that process gets only a *partial* list, it cannot tell which inodes are lost. After a rollback, all count as lost.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError, Refusal
+from keelfs.base.log import get_logger
 from keelfs.client.session.events import SessionEvents
 from keelfs.core.operations import REQUESTS
 from keelfs.core.snapshots.namespace import split
@@ -37,6 +39,11 @@ _BIRTH: Final = slice(88, 96)  # protos/attr_layout.py
 #: Over twice what the kernel keeps (fuseclient/kernel/nodes.py). Only entries that never reach it can add up to this.
 HELD_MAX: Final = 4_000_000
 _BATCH: Final = 256
+#: While all inodes count as lost, the root still answers these. The attach has found it, and they hand out no inode.
+_ABOUT_ROOT: Final = frozenset({"getattr", "getxattr", "statfs"})
+_MOUNT_AGAIN: Final = "the servers returned to an older state, and this mount cannot tell which files are lost; mount again"
+
+_log = get_logger(__name__)
 
 
 class HeldLog(Protocol):
@@ -48,6 +55,8 @@ class HeldLog(Protocol):
 
     def set_unchecked(self, is_unchecked: bool) -> None: ...
 
+    def set_has_lost(self, has_lost: bool) -> None: ...
+
 
 class HeldInodes:
     """The birth times of the held inodes. `lost` has those of the lost ones, and is normally empty."""
@@ -57,11 +66,14 @@ class HeldInodes:
         self.lost: dict[int, bytes] = {}
         self.root = 0
         self.is_unchecked = False  # the state has gone back, and `lost` is not complete yet
+        self.is_partial = False  # the kernel may hold inodes that `births` lacks
+        self.spared: Collection[int] | None = None  # set by `lose_all`
+        self.has_lost = False  # whether any inode is lost, or may turn out to be
         self.log: HeldLog | None = None
 
     def note(self, attr: Attr) -> None:
         """Call this before an inode is handed out. Raises ESTALE if it has the number of a lost one."""
-        if self.lost and self.is_taken(attr):
+        if self.has_lost and self.is_taken(attr):
             raise FsError(
                 errno.ESTALE, f"inode number {attr.ino} is still in use here for a lost file; close it, or mount again"
             )
@@ -80,13 +92,26 @@ class HeldInodes:
 
     def note_lost(self, ino: int, birth: bytes) -> None:
         self.lost[ino] = birth
+        self.update_has_lost()
         if self.log is not None:
             self.log.save(ino, birth, is_lost=True)
 
     def set_unchecked(self, is_unchecked: bool) -> None:
         self.is_unchecked = is_unchecked
+        self.update_has_lost()
         if self.log is not None:
             self.log.set_unchecked(is_unchecked)
+
+    def lose_all(self, spared: Collection[int] = ()) -> None:
+        """Count every inode as lost from now on, except the root and those that are known to have survived."""
+        _log.error(_MOUNT_AGAIN)
+        self.spared = spared
+        self.update_has_lost()
+
+    def update_has_lost(self) -> None:
+        self.has_lost = bool(self.lost) or self.is_unchecked or self.spared is not None
+        if self.log is not None:
+            self.log.set_has_lost(self.has_lost)
 
     def forget(self, inodes: Iterable[int]) -> None:
         for ino in inodes:
@@ -94,22 +119,38 @@ class HeldInodes:
             self.lost.pop(ino, None)
             if self.log is not None:
                 self.log.drop(ino)
+        if self.has_lost:
+            self.update_has_lost()
+
+    def is_lost(self, ino: int) -> bool:
+        return ino in self.lost or (self.spared is not None and ino != self.root and ino not in self.spared)
 
     def is_taken(self, attr: Attr) -> bool:
         """Whether a lost inode has the number of this one."""
-        if self.lost.get(attr.ino) == attr.raw[_BIRTH]:  # it was only out of reach, as at a mirror that lags
+        if not self.has_lost:
+            return False
+        # It was only out of reach, as at a mirror that lags.
+        if self.spared is None and self.lost.get(attr.ino) == attr.raw[_BIRTH]:
             del self.lost[attr.ino]
             self.note(attr)
-        return attr.ino in self.lost
+            self.update_has_lost()
+        return self.is_lost(attr.ino)
 
     def names_lost(self, request: pb.Request) -> bool:
-        kind = request.WhichOneof("op")
-        if kind is None:
-            return False
-        message = getattr(request, kind)
-        if kind == "run":
-            return any(map(self.names_lost, message.steps))
-        return any(getattr(message, use.field) in self.lost for use in REQUESTS[kind].uses)
+        inodes = named_inodes(request)
+        if self.spared is None or request.WhichOneof("op") in _ABOUT_ROOT:
+            return any(map(self.is_lost, inodes))
+        # The root is refused too. Otherwise programs could create files there that they cannot use.
+        return any(ino in self.lost or ino not in self.spared for ino in inodes)
+
+
+def named_inodes(request: pb.Request) -> Iterator[int]:
+    kind = request.WhichOneof("op")
+    if kind == "run":
+        for step in request.run.steps:
+            yield from named_inodes(step)
+    elif kind is not None:
+        yield from filter(None, (getattr(getattr(request, kind), use.field) for use in REQUESTS[kind].uses))
 
 
 class LossCheck:
@@ -129,12 +170,14 @@ class LossCheck:
     def _gone_back(self) -> None:
         self._unchecked = None  # a check that is under way must begin again
         self._held.set_unchecked(True)
+        if self._held.is_partial:
+            self._held.lose_all()
 
     def _attached(self, _: Attachment) -> None:
         held = self._held
-        if held.is_unchecked and self._unchecked is None:
+        if held.is_unchecked and not held.is_partial and self._unchecked is None:
             self._unchecked = sorted(held.births.keys(), key=lambda ino: split(ino)[1])
-        if held.is_unchecked or held.lost:
+        if held.has_lost:
             self._session.set_screen(self._screen)
 
     def _stream_started(self) -> None:
@@ -144,9 +187,11 @@ class LossCheck:
     def _screen(self, request: pb.Request) -> bool:
         if self._unchecked is not None:
             return request.id in self._probes
-        if not self._held.lost:
+        if not self._held.has_lost:
             self._session.set_screen(None)
         elif self._held.names_lost(request):
+            if self._held.spared is not None:
+                raise FsError(errno.ESTALE, _MOUNT_AGAIN)
             raise FsError(errno.ESTALE, "the file was lost when the servers returned to an older state; open it again")
         return True
 

@@ -251,14 +251,14 @@ class MetaClient:
 
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]:
         # The session refuses a request for a lost inode. A lease might answer it from a new inode with that number.
-        if self.router is None or (self.held_inodes.lost and self.held_inodes.names_lost(request)):
+        if self.router is None or (self.held_inodes.has_lost and self.held_inodes.names_lost(request)):
             return self.sender.submit(request, False, self._timeouts.read_s)
         if self.attachment.terms.squash:  # map the user here, so that a local answer matches the server's
             self.attachment.terms.map_user(request, change=False)
         return self.router.read(request)
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        if self.router is None or (self.held_inodes.lost and self.held_inodes.names_lost(request)):
+        if self.router is None or (self.held_inodes.has_lost and self.held_inodes.names_lost(request)):
             return self.sender.submit(request, True, self._timeouts.change_s)
         if self.attachment.terms.squash:
             self.attachment.terms.map_user(request, change=True)
@@ -312,7 +312,8 @@ class MetaClient:
         return self.router is not None and self.router.is_ahead(ino)
 
     def is_leased(self, ino: int) -> bool:
-        return self.router is not None and self.router.covers(ino) and ino not in self.held_inodes.lost
+        held = self.held_inodes
+        return self.router is not None and self.router.covers(ino) and not (held.has_lost and held.is_lost(ino))
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         return None if self.router is None else self.router.journal.settled(ino)
