@@ -393,7 +393,7 @@ class Connector:
 
     def _adopt(self, connection: AttachedStream, attachment: Attachment) -> None:
         if connection.attached.gone_back or (self._has_gone_back and not self._session.id):
-            _log.error("the servers have lost changes that were seen here; files must be opened again", url=str(self._url))
+            _log.error("the servers may have lost changes that were seen here; files must be opened again", url=str(self._url))
             # Without this event, programs would keep writing to files whose earlier data is gone.
             self._events.gone_back.emit()
             self._session.set_position(b"")
