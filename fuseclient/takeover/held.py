@@ -16,6 +16,7 @@ from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord, Slots
 _FREE, _HELD, _LOST = range(3)
 _ENTRY: Final = kinds.HELD_ENTRY
 _TABLE_ENTRIES: Final = 2000  # this almost fills a slot
+_FIRST_ENTRIES: Final = 32
 
 
 class HeldMarks:
@@ -46,6 +47,10 @@ class HeldMarks:
             self._slot = None
 
     @property
+    def is_complete(self) -> bool:
+        return self._slot is not None
+
+    @property
     def has_lost(self) -> bool:
         return self._slots.has_lost
 
@@ -72,6 +77,10 @@ class RecordedInodes:
         self._unchecked_slot: int | None = None
         self._is_closed = False
         self._skips = 0  # how many inodes go unrecorded before a full disk is tried again, which logs a warning
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._offsets
 
     def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.UNCHECKED:
@@ -103,7 +112,7 @@ class RecordedInodes:
             if state == _LOST:
                 held.lost[ino] = birth
         held.is_unchecked, held.log = self._unchecked_slot is not None, self
-        held.is_partial = self._marks.is_partial
+        held.is_partial = not self._marks.is_complete
         if held.is_partial and self._marks.has_lost:
             # A rollback ends the session. So once the check is over, the session writes only inodes that have passed it.
             held.lose_all(() if held.is_unchecked else written)
@@ -129,7 +138,9 @@ class RecordedInodes:
         elif self._skips:
             self._skips -= 1
         elif not self._is_closed:
-            slot = self._slots.put_table(kinds.HELD, self._slots.next_order(), _TABLE_ENTRIES * _ENTRY.size)
+            # The tables of attached volumes start small, because the kernel may hold a few inodes of thousands of them.
+            entries = min(_TABLE_ENTRIES, _FIRST_ENTRIES + len(self._offsets)) if self._slots.number else _TABLE_ENTRIES
+            slot = self._slots.put_table(kinds.HELD, self._slots.next_order(), entries * _ENTRY.size)
             if slot == MISSING:
                 self._slots.drop(slot)  # or a successor would discard all records, including written data
                 self._skips = _TABLE_ENTRIES

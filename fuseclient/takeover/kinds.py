@@ -35,6 +35,7 @@ KEYLESS: Final = 136  # no head: the worker has found no credentials for the sto
 HELD: Final = 137  # no head; the data is a table of HELD_ENTRY, which changes in place
 UNCHECKED: Final = 138  # no head: the state has gone back, and the lost inodes among the held ones are not all marked yet
 ALL_HELD: Final = 139  # no head: the HELD tables have every inode that the kernel holds. 0.5.0 drops it, as it drops them
+CLOSED: Final = 140  # no head: the volume has no session to resume. Its section stays for POSITION, HELD and UNCHECKED
 
 # The name prefix of a note about a failed write (kernel/truncations.py). The inode and the handle follow. The value is 1.
 FAILED_WRITE_NOTE: Final = b"fw"

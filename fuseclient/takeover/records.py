@@ -24,6 +24,7 @@ from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.client.files.open_files import flags_of
+from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.held_inodes import named_inodes
 from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.fuseclient.takeover import kinds
@@ -87,6 +88,7 @@ class VolumeRecords:
         self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
         self.waking_slot: int | None = None
         self.keyless_slot: int | None = None
+        self.closed_slot: int | None = None
         self.position = b""  # Session.position, which outlasts the session
         self._position_slot: int | None = None
         self.unreported, self.cached = RecordedSet(slots, kinds.UNREPORTED), RecordedSet(slots, kinds.CACHED)
@@ -125,6 +127,7 @@ class VolumeRecords:
             kinds.LOSS: self._load_loss,
             kinds.WAKING: self._load_waking,
             kinds.KEYLESS: self._load_keyless,
+            kinds.CLOSED: self._load_closed,
             kinds.CONDITION: self._load_condition,
             kinds.POSITION: self._load_position,
             kinds.CONFIRMED: self.changes.load_confirmed,
@@ -164,6 +167,14 @@ class VolumeRecords:
 
     def _load_keyless(self, record: SlotRecord) -> None:
         self.keyless_slot = record.slot
+
+    def _load_closed(self, record: SlotRecord) -> None:
+        self.closed_slot = record.slot
+
+    def set_closed(self, is_closed: bool) -> None:
+        if self.closed_slot is not None:
+            self.slots.drop(self.closed_slot)
+        self.closed_slot = self.slots.put(kinds.CLOSED, self.slots.next_order(), b"") if is_closed else None
 
     def set_keyless(self, lacks_keys: bool) -> None:
         if lacks_keys and self.keyless_slot is None:
@@ -296,12 +307,14 @@ class TakeoverRecords:
     """All records of a mount. Create it with `open_records`.
 
     `top` has the records of the mounted volume, and `attached` those of each attached volume with a session, by name.
+    `closed` has the position and the held inodes of each volume without a session whose inodes the kernel may still hold.
     """
 
     def __init__(self, slots: Slots) -> None:
         """Load the records of all volumes. Raises DamagedRecords."""
         self.slots = slots
         self.attached: dict[str, VolumeRecords] = {}
+        self.closed: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
         self.held_marks = HeldMarks(slots)
         sections: dict[int, list[SlotRecord]] = {}
@@ -327,7 +340,8 @@ class TakeoverRecords:
             for name, value in self.notes.take(kinds.SECTION_NOTE).items():
                 number = int(value)
                 records = sections.pop(number, [])
-                self.attached[name.decode()] = self._volume(Section(slots, number, records), f"{name.decode()}/", records)
+                volume = self._volume(Section(slots, number, records), f"{name.decode()}/", records)
+                (self.attached if volume.closed_slot is None else self.closed)[name.decode()] = volume
         except (struct.error, DecodeError, ValueError) as error:
             raise DamagedRecords(f"a record is malformed: {error}") from error
         if sections:
@@ -346,24 +360,47 @@ class TakeoverRecords:
         return _RecordedTruncations(self.notes)
 
     def add(self, name: str) -> VolumeRecords:
-        """Create the records of an attached volume, in a new section."""
-        used = {volume.slots.number for volume in self.attached.values()}
+        """Create the records of an attached volume, in a new section unless it still has one."""
+        if name in self.closed:
+            records = self.attached[name] = self.closed.pop(name)
+            records.set_closed(False)
+            if not self.held_marks.is_complete:
+                # The servers report a rollback if their changelog no longer covers an absence. That is normal for an idle
+                # volume, and without complete tables it would cost all inodes. So the time while it was closed does not count.
+                records.slots.set_served(lease_time())
+            return records
+        used = {volume.slots.number for volume in (*self.attached.values(), *self.closed.values())}
         number = next(number for number in itertools.count(1) if number not in used)
         self.notes.set(kinds.SECTION_NOTE + name.encode(), b"%d" % number)
         self.attached[name] = self._volume(Section(self.slots, number), f"{name}/", [])
         return self.attached[name]
 
     def remove(self, name: str) -> None:
-        """Drop the records of an attached volume whose session has ended."""
+        """Drop the records of an attached volume whose session has ended, except for those that `closed` needs."""
         records = self.attached.pop(name)
         records.end_session()
         for fh in list(records.handles):
             records.closed(fh)
         records.changes.loss_reported()
-        records.set_position(b"")
+        records.set_keyless(False)
         records.unreported.close()
         records.cached.close()
+        # A new object, because the old one refers to the volume's client and its caches.
+        kept = self.closed[name] = self._volume(records.slots, f"{name}/", [])
+        kept.held = records.held
+        kept.set_position(records.position)
+        records.set_position(b"")
+        kept.set_closed(True)
+        self.drop_if_unused(name)
+
+    def drop_if_unused(self, name: str) -> None:
+        """Drop the section of a closed volume if the kernel is known to hold none of its inodes."""
+        if not (self.closed[name].held.is_empty and self.held_marks.is_complete):
+            return
+        records = self.closed.pop(name)
+        records.set_position(b"")
         records.held.close()
+        records.set_closed(False)
         # Remove the section's note last. A successor treats records in a section without a note as damage.
         self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
 
@@ -407,9 +444,14 @@ def _salvage(path: Path, records: TakeoverRecords) -> None:
     with contextlib.suppress(DamagedRecords), contextlib.closing(Slots(path)) as damaged:
         records.slots.has_lost = damaged.has_lost
         records.top.slots.set_served(Section(damaged, 0).served_s())
-        for record in damaged.load_remains():
-            if record.kind == kinds.POSITION and not record.section:
-                records.top.set_position(record.head)
+        remains = damaged.load_remains()
+        positions = {b"%d" % record.section: record.head for record in remains if record.kind == kinds.POSITION}
+        records.top.set_position(positions.get(b"0", b""))
+        for record in remains:
+            if record.kind == kinds.NOTE and record.head.startswith(kinds.SECTION_NOTE):
+                name = record.head.removeprefix(kinds.SECTION_NOTE).decode()
+                records.add(name).set_position(positions.get(damaged.data(record.slot), b""))
+                records.remove(name)
 
 
 def _read(path: Path) -> TakeoverRecords:

@@ -35,6 +35,7 @@ class RecordedTree(TreeLog):
     """
 
     def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
+        super().__init__()
         self.top = top
         self.referenced: Iterable[int] = ()  # the kernel's inodes, as far as this worker knows
         self._is_proven = is_proven
@@ -87,6 +88,13 @@ class RecordedTree(TreeLog):
         if self._records.tree.has_loss(name):
             self._records.attached[name].changes.note_loss()
         return self._attached[name]
+
+    def forget(self, name: str, ino: int) -> None:
+        if name in self._attached:
+            self._attached[name].forget(ino)
+        elif name in self._records.closed:
+            self._records.closed[name].held.drop(ino)
+            self._records.drop_if_unused(name)
 
     def begin_serving(self, name: str) -> None:
         if self._records.tree.has_loss(name):

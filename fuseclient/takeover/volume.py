@@ -88,6 +88,12 @@ class RecordedVolume(VolumeLog):
         self.records.closed(fh)
         self._released.add((ino, fh))
 
+    def forget(self, ino: int) -> None:
+        if self._session is None:
+            self.records.held.drop(ino)
+        else:
+            self._session.meta.held_inodes.forget((ino,))
+
     def begin_serving(self) -> None:
         """Invalidate what the kernel has cached from earlier workers, because changes may have been missed since.
 
@@ -113,6 +119,7 @@ class RecordedVolume(VolumeLog):
         has_loss = self._recovered is None and self.records.changes.loss_slot is not None
         if self._session is not None:
             await self._session.meta.close()
+            self.forget(self._session.meta.root)  # the kernel knows the root only by its junction's number
         self.records.writes.storing.cancel()
         self._ended(has_loss)
 

@@ -48,6 +48,9 @@ class Recent[K, V]:
     def __len__(self) -> int:
         return len(self._young) + sum(key not in self._young for key in self._old)
 
+    def __bool__(self) -> bool:
+        return bool(self._young or self._old)
+
     def keys(self) -> list[K]:
         """A copy of the current keys."""
         return [*self._young, *(key for key in self._old if key not in self._young)]

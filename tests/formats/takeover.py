@@ -66,6 +66,7 @@ def write() -> None:
         RecordedSet(section, kinds.UNREPORTED).save(2, 1 << 5)
         volume = _volume(slots, [])
         volume.set_keyless(True)
+        volume.set_closed(True)
         volume.slots.set_served(1234.5)
         volume.held.save(11, b"born 1st")
         volume.held.save(12, b"born 2nd", is_lost=True)
@@ -109,6 +110,7 @@ def read() -> dict[str, Any]:
     if writers:  # since 0.6.0
         heads["writers of a handle"] = repr(writers)
         heads["is keyless"] = repr(volume.keyless_slot is not None)
+        heads["is closed"] = repr(volume.closed_slot is not None)
         heads["last served"] = repr(served_s)
         heads["marks of the held inodes"] = repr(marks)
         heads["held inodes"] = repr((sorted(held.births.keys()), held.lost, held.is_unchecked))

@@ -190,8 +190,10 @@ class Junctions:
             self._top.operations.forget(inodes)
             return
         for ino in inodes:
-            if (client := self.volumes.homes.of(ino).client) is not None:
-                client.operations.forget((ino,))
+            if (home := self.volumes.homes.of(ino)).client is not None:
+                home.client.operations.forget((ino,))
+            else:
+                self.volumes.log.forget(home.name, ino)
 
     def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> Awaitable[int]:
         return result_of(self._routed.call("resume_write", _unchanged, ino, fh, offset, count, flags))

@@ -117,12 +117,20 @@ class TreeLog:
     This base class records nothing. A mount with takeover overrides it.
     """
 
+    def __init__(self) -> None:
+        self._logs: dict[str, VolumeLog] = {}
+
     def restore(self, volumes: AttachedVolumes) -> None:
         """Restore into `volumes` what earlier processes have recorded."""
 
     def of_volume(self, name: str) -> VolumeLog:
         """Return the log of a volume that is about to be opened."""
-        return VolumeLog()
+        return self._logs.setdefault(name, VolumeLog())
+
+    def forget(self, name: str, ino: int) -> None:
+        """Called when the kernel has evicted an inode of a volume that is not open."""
+        if name in self._logs:
+            self._logs[name].forget(ino)
 
     def begin_serving(self, name: str) -> None:
         """Called when the volume is open and connected to the kernel's caches."""

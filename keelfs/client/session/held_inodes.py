@@ -9,7 +9,8 @@ Rules
  - A request that names a lost inode fails with ESTALE.
  - A new inode with that number is neither cached nor handed out, until the lost one is no longer held.
  - The kernel holds its inodes across a takeover, so a HeldLog passes all this on to the next process.
- - If that process gets only a *partial* list, it cannot tell which inodes are lost. After a rollback, all count as lost.
+ - It also holds them while an attached volume is closed, so all this outlives the session (junctions/log.py).
+ - If a process gets only a *partial* list, it cannot tell which inodes are lost. After a rollback, all count as lost.
 """
 
 from __future__ import annotations

@@ -125,11 +125,12 @@ class MetaClient:
         timeouts: Timeouts | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
+        held: HeldInodes | None = None,
     ) -> None:
         """Create a client that is not attached yet.
 
         `options` has fields to set in every Attach, such as `consistency`. The client takes exclusive leases only if `router`
-        is given. `node` is the preferred node (Placement.preference).
+        is given. `node` is the preferred node (Placement.preference). `held` comes from an earlier session.
         """
         access = access or ConnectionSecurity()
         timeouts = timeouts or Timeouts()
@@ -159,7 +160,7 @@ class MetaClient:
         events.session_ended.subscribe(self._session_ended)
         self._answers = BackgroundTasks()
         events.notification.subscribe(self._notified)
-        self.held_inodes = HeldInodes()
+        self.held_inodes = held or HeldInodes()
         LossCheck(self.held_inodes, session, sender, events)
         self.router = None if router is None else router(self)
         if self.router is not None:

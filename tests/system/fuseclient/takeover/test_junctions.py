@@ -214,7 +214,7 @@ def open_max(two_groups: Cluster, monkeypatch: pytest.MonkeyPatch) -> int:
     return low_limits.OPEN_VOLUMES_MAX
 
 
-def test_idle_volumes_are_removed_from_the_takeover_records(open_max: int, held: Held) -> None:
+def test_the_sessions_of_idle_volumes_are_removed_from_the_takeover_records(open_max: int, held: Held) -> None:
     names = [attach(held.cluster) for _ in range(open_max + 3)]
     for turn in range(2):
         for name in names:
@@ -226,7 +226,11 @@ def test_idle_volumes_are_removed_from_the_takeover_records(open_max: int, held:
         wait_for(
             lambda: sum(session.volume in names for session in status().sessions) <= open_max, "idle sessions", every_s=0.5
         )
-    wait_for(lambda: 0 < len({record.section for record in load_records(held) or ()}) <= open_max + 1, "their sections to end")
+    kept = kinds.CLOSED, kinds.POSITION, kinds.HELD  # the kernel still holds their files
+    wait_for(
+        lambda: 0 < len({record.section for record in load_records(held) or () if record.kind not in kept}) <= open_max + 1,
+        "their sessions' records to end",
+    )
 
 
 @pytest.fixture(scope="module", params=["async", "sync"])
