@@ -106,9 +106,14 @@ def test_the_dashboard_shows_the_cause_of_each_claim_fault(kubernetes, release, 
             namespace.pod(f"{name}-pod", name, script=f"fallocate -l {size} /data/f; sync /data; sleep 999")
         admin, operator = admin_login(release), release.namespace.sh(DASHBOARD, "keelfs token login")
         with forwarded(kubernetes, release) as text:
+            problems = partial(text, operator, f"/kubernetes?namespace={namespace.name}")
             for name, (_, cause) in faults.items():
                 row = re.compile(rf"{name}-pod {namespace.name} (Pending|Running) {re.escape(cause)}")
-                eventually(lambda row=row: row.search(text(operator, f"/kubernetes?namespace={namespace.name}")), row.pattern)
+                try:
+                    eventually(lambda row=row: row.search(problems()), row.pattern)
+                except AssertionError as error:
+                    error.add_note(f"{problems()}\n{namespace.kubectl('logs', f'{name}-pod', check=False).stdout}")
+                    raise
             page = text(operator, "/kubernetes?table=mounts")
             assert re.search(rf"shared by claim Running {namespace.name}/full main node\d 1 0", page), page
             assert "keelfs-placeholder" not in page
