@@ -480,9 +480,11 @@ class Connector:
     def _describe(self, failure: NotFound) -> str:
         """Describe the nodes' errors, and any expired certificate of this client.
 
-        The errors are sorted, so that the same problem gives the same text on every attempt and is logged only once.
+        The errors are sorted, so that the same problem gives the same text on every attempt and is logged only once. A verdict
+        stands alone, because the errors on the way to it would hide it.
         """
-        errors = "; ".join(sorted({f"{address}: {ended}" for address, ended in failure.failures}))
+        failures = failure.failures if failure.verdict is None else failure.failures[-1:]
+        errors = "; ".join(sorted({f"{address}: {ended}" for address, ended in failures}))
         expired = self._expired_certificate(failure)
         return f"{errors}. {expired}" if expired else errors
 

@@ -118,6 +118,17 @@ async def test_an_election_that_never_ends_is_reported(nodes: list[FakeMeta]) ->
     assert all(len(node.attaches) >= 2 for node in nodes)
 
 
+async def test_a_verdict_is_reported_without_the_redirects_that_led_to_it(nodes: list[FakeMeta]) -> None:
+    """Kubernetes' events are short, and the redirects would push the reason out of them."""
+    nodes[0].follow(nodes[1].address)
+    nodes[1].follow(nodes[2].address)
+    nodes[2].refuse_attach = lambda attach: (pb.End.NOT_FOUND, "no-volume")
+    with pytest.raises(ClientError, match="no-volume") as refused:
+        await MetaClient.connect(url_of(nodes[0]), "test", timeouts=QUICK)
+    assert [len(node.attaches) for node in nodes] == [1, 1, 1]
+    assert "not-leader" not in str(refused.value)
+
+
 async def test_connect_gives_up_on_circular_leader_hints(nodes: list[FakeMeta]) -> None:
     nodes[0].follow(nodes[1].address)
     nodes[1].follow(nodes[2].address)
