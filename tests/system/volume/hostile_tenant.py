@@ -1,7 +1,7 @@
 """A tenant that does its worst with plain system calls: `python hostile_tenant.py DIRECTORY SECONDS`.
 
 Each attack builds something until the file system refuses it or its time is over, uses it, and removes it. The program prints a
-line of JSON for each attack: its name, its number of calls, and the errors that it met.
+line of JSON for each attack: its name, its number of calls, the errors that it met, and its seconds.
 """
 
 from __future__ import annotations
@@ -153,6 +153,7 @@ def main(top: str, seconds: float) -> None:
         if number >= len(ATTACKS) and time.monotonic() > until_s:
             return
         run, attack = ATTACKS[number % len(ATTACKS)], Attack(seconds / len(ATTACKS))
+        began_s = time.monotonic()
         os.mkdir(folder := f"{top}/{number}")
         os.chdir(folder)
         run(attack)
@@ -160,7 +161,8 @@ def main(top: str, seconds: float) -> None:
         # The leader slows this tenant down, so removing the deepest trees takes a quarter of an hour each on a busy machine.
         with contextlib.suppress(subprocess.TimeoutExpired):
             subprocess.run(["rm", "-rf", folder], check=True, timeout=2 * seconds)
-        print(json.dumps({"attack": run.__name__, "calls": attack.calls, "errors": attack.errors}), flush=True)
+        report = {"attack": run.__name__, "calls": attack.calls, "errors": attack.errors}
+        print(json.dumps(report | {"seconds": round(time.monotonic() - began_s)}), flush=True)
 
 
 if __name__ == "__main__":
