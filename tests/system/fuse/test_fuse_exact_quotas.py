@@ -70,7 +70,7 @@ def test_linked_environments_count_once_wherever_they_move(cluster: Cluster, top
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", ["directory", "user"])
-@pytest.mark.parametrize("how", ["removed", "O_TMPFILE"])
+@pytest.mark.parametrize("how", ["removed", pytest.param("O_TMPFILE", marks=pytest.mark.needs("fuse-tmpfile"))])
 def test_a_file_without_a_name_stops_at_the_quota_and_frees_it_when_closed(
     cluster: Cluster, top: Path, kind: str, how: str
 ) -> None:
@@ -112,7 +112,7 @@ def test_a_file_that_is_removed_under_a_lease_counts_while_it_is_open(cluster: C
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("how", ["removed", "O_TMPFILE"])
+@pytest.mark.parametrize("how", ["removed", pytest.param("O_TMPFILE", marks=pytest.mark.needs("fuse-tmpfile"))])
 def test_an_open_file_without_a_name_moves_with_its_directory(cluster: Cluster, top: Path, how: str) -> None:
     for name, size in (("from", "2MiB"), ("to", "2MiB"), ("small", "4KiB")):
         (top / name).mkdir()
