@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from tests.kit.real import programs
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -17,7 +18,7 @@ from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_even
 def test_pods_with_and_without_user_namespaces_see_the_same_owners(release: Release, namespace: Namespace) -> None:
     runtimes = namespace.get("node", "node1")["status"].get("runtimeHandlers", ())
     if not any(runtime.get("features", {}).get("userNamespaces") for runtime in runtimes):
-        pytest.skip("user namespaces need containerd 2 (docs/internals/testing.md)")
+        pytest.skip(f"user namespaces need containerd 2; copy its programs into {programs.PREFIX}/bin")
     storage_class(release, "mapped", ("idmap",))
     namespace.claim("data", storageClassName="mapped")
     user = {"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000}
