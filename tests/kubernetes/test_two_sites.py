@@ -392,6 +392,6 @@ def test_both_sites_recover_from_a_rollback_and_a_promotion_can_give_up_the_old_
         assert path in sites.shell("at west mirror abandon --yes 2>&1")
         sites.run(f"at west file remove keel://localhost/main{path} --skip-trash")
         sites.run("until at west status --check; do sleep 1; done")
-    sites.run("wait_for_copy east; deploy east; at east mirror switchover --yes")
+    sites.run("at east mirror wait; deploy east; at east mirror switchover --yes")
     assert list(sites.epochs_of_owners()) == ["east"]
     sites.await_health()
