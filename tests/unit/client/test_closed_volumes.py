@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -27,7 +26,7 @@ from keelfs.metaserver.replica.distances import Restart
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
-from tests.kit.waiting import until
+from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.api_files import ROOT, connect
 from tests.unit.metaserver.archived import ask
 
@@ -141,7 +140,7 @@ async def test_a_trimmed_changelog_costs_no_inode(mount: Mount, monkeypatch: pyt
     monkeypatch.setattr(Changelog, "first_ns", resources.time.steady_ns())
     monkeypatch.setattr(Changelog, "size", resources.changelog.bytes_max)
     monkeypatch.setattr(Changelog, "read", AsyncMock(side_effect=Trimmed(0, 1)))
-    await asyncio.sleep(0.5)  # the trimming lies further back than an attach takes
+    await let_pass_async(0.5, "the trimming lies further back than an attach takes")
     for ino in (mount.lost, mount.survivor):
         await mount.getattr(ino)
     assert await mount.look_up(b"later") is not None
