@@ -27,17 +27,17 @@ class HeldMarks:
     """
 
     def __init__(self, slots: Slots) -> None:
-        self.is_partial = True  # whether this worker has inherited incomplete tables
+        self._inherited_gaps = True  # whether this worker has inherited incomplete tables
         self._slots = slots
         self._slot: int | None = None
         self._with_lost: set[int] = set()  # the sections
 
     def load(self, record: SlotRecord) -> None:
-        self._slot, self.is_partial = record.slot, False
+        self._slot, self._inherited_gaps = record.slot, False
 
     def begin(self, section: Section) -> None:
         """Call this for a new mount, whose kernel holds nothing yet."""
-        self._slot, self.is_partial = section.put(kinds.ALL_HELD, section.next_order(), b""), False
+        self._slot, self._inherited_gaps = section.put(kinds.ALL_HELD, section.next_order(), b""), False
         if self._slot == MISSING:
             self.set_incomplete()
 
@@ -60,7 +60,7 @@ class HeldMarks:
             self._slots.has_lost = True
         elif section in self._with_lost:
             self._with_lost.remove(section)
-            if not self.is_partial:  # otherwise nobody knows when the kernel has forgotten the last lost inode
+            if not self._inherited_gaps:  # otherwise nobody knows when the kernel has forgotten the last lost inode
                 self._slots.has_lost = bool(self._with_lost)
 
 
