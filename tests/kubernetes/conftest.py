@@ -62,7 +62,8 @@ def module_kubernetes(machine: None) -> Iterator[Kubernetes]:
 @pytest.fixture
 def own_kubernetes(machine: None) -> Iterator[Kubernetes]:
     """A new cluster without KeelFS, for one test. `Release(own_kubernetes).install()` installs the chart."""
-    with running() as cluster:
+    # Unlike the shared cluster's, its CA passes Python's strict checks. The code of 0.4.0 does not turn them off.
+    with running(ca_has_key_usage=True) as cluster:
         yield from _described_on_failure(cluster)
 
 

@@ -25,7 +25,7 @@ class Api:
     def __init__(self, site: Site) -> None:
         self._site = site
         self._tls = ssl.create_default_context(cafile=site.directory / "ca.crt")
-        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA has no key usage, as in some real clusters
+        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA may lack a key usage, as in some real clusters
         self._token = json.loads(site.kubeconfig.read_text())["users"][0]["user"]["token"]
         self._resources: dict[str, tuple[str, Json]] = {}
 

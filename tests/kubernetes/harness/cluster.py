@@ -73,11 +73,11 @@ class Kubernetes:
         for name in self.nodes:
             self.namespace().wait("node", name, lambda node: is_ready(node) and not node["spec"].get("taints"))
 
-    def start(self) -> None:
+    def start(self, *, ca_has_key_usage: bool = False) -> None:
         with ThreadPoolExecutor() as pool:
             building = pool.submit(containers.build, self.images)
             programs.install()
-            control_plane.write_credentials(self.site, self.nodes)
+            control_plane.write_credentials(self.site, self.nodes, ca_has_key_usage=ca_has_key_usage)
             control_plane.start_api_server(self.site)
             eventually(self._api_is_ready, "the API server")
             control_plane.start_controllers(self.site)
@@ -121,12 +121,12 @@ def start_keeper(*, outlives_us: bool) -> tuple[Kubernetes, subprocess.Popen[byt
 
 
 @contextlib.contextmanager
-def running() -> Iterator[Kubernetes]:
+def running(*, ca_has_key_usage: bool = False) -> Iterator[Kubernetes]:
     """Run a new cluster, which is removed even if this process is killed."""
     cluster, keeper = start_keeper(outlives_us=False)
     with keeper:  # on exit, closes the keeper's stdin and waits for its cleanup
         try:
-            cluster.start()
+            cluster.start(ca_has_key_usage=ca_has_key_usage)
         except AssertionError as error:
             error.add_note(program_logs(cluster))
             raise

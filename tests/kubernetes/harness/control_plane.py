@@ -35,7 +35,7 @@ DNS_SERVICE: Final[list[dict[str, Any]]] = [
 ]
 
 
-def write_credentials(site: Site, nodes: Iterable[str]) -> None:
+def write_credentials(site: Site, nodes: Iterable[str], *, ca_has_key_usage: bool) -> None:
     """Write a CA, the API server's certificate, and NAME.conf with a token for the administrator and for each node."""
     directory = site.directory
     new_certificate = (
@@ -50,7 +50,8 @@ def write_credentials(site: Site, nodes: Iterable[str]) -> None:
         "-days",
         "365",
     )
-    site.run(*new_certificate, "-subj", "/CN=test-ca", "-keyout", directory / "ca.key", "-out", directory / "ca.crt")
+    usage = ("-addext", "keyUsage=critical,digitalSignature,keyCertSign") if ca_has_key_usage else ()
+    site.run(*new_certificate, *usage, "-subj", "/CN=test-ca", "-keyout", directory / "ca.key", "-out", directory / "ca.crt")
     site.run(
         *(
             *new_certificate,
