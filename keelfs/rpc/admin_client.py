@@ -700,7 +700,7 @@ class AdminClient(FileCalls, AccessCalls, DumpCalls):
 
     def finalize(self) -> admin_pb2.FinalizeReply:
         """Raise the format of the state to the newest that all nodes support."""
-        return self._call("Finalize", admin_pb2.FinalizeRequest())  # type: ignore[no-any-return]
+        return self._call("Finalize", admin_pb2.FinalizeRequest(), _TREE_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
         """Append a marker entry to the log, at which every node computes the digest of a range of keys.

@@ -197,6 +197,8 @@ class ClusterAdmin(AdminPortService):
             if result.errno:
                 raise AdminError(result.errno, "refused", result.detail)
             _log.info("the format of the state was raised", before=before, format=newest)
+        if isinstance(leader_state, LeaderState):  # afterwards the operator may open directories without revealing the trash
+            await leader_state.background.old_trash.finish()
         return admin_pb2.FinalizeReply(format_before=before, format=newest)
 
     # --- the state ---

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import keys
+from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.observers import Handlers
@@ -32,13 +32,20 @@ class OldTrash:
         """Continue the walk, also that of an earlier leader, until cancelled."""
         while True:
             self._raised.clear()
-            if self._txn.get(keys.UNRECORDED) is None:
-                await self._raised.wait()
-            elif not await self._step():
+            try:
+                await self.finish()
+            except FsError, ReplicationError:
                 await asyncio.sleep(_RETRY_S)
+            else:
+                await self._raised.wait()
 
-    async def _step(self) -> bool:
-        with contextlib.suppress(ReplicationError):
-            async with self._share.step(BACKLOG_FULL):  # until its step, a change of permissions can reveal an entry
-                return not (await self._writes.call(ops.RecordWays(), overtakes=True)).errno
-        return False
+    async def finish(self) -> None:
+        """Log the remaining steps. Several callers share them. Raises FsError, ReplicationError."""
+        while self._txn.get(keys.UNRECORDED) is not None:
+            await self._step()
+
+    async def _step(self) -> None:
+        async with self._share.step(BACKLOG_FULL):  # until its step, a change of permissions can reveal an entry
+            result = await self._writes.call(ops.RecordWays(), overtakes=True)
+        if result.errno:
+            raise FsError(result.errno, f"the old trash is not protected yet, so repeat the command: {result.detail}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 
-from keelfs.core import codec, former_barriers, keys
+from keelfs.core import codec, former_barriers, keys, quarantine
 from keelfs.core.cluster import formats
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -27,7 +27,7 @@ def apply(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
         links.begin_migration(txn)
         for volume in [keys.short_at(key, 1) for key, _ in txn.scan(keys.VOLUME)]:
             with contextlib.suppress(CorruptState):  # one damaged volume must not prevent the upgrade of the others
-                if record_ways.may_change(txn, volume):
+                if quarantine.may_change(txn, volume):
                     former_barriers.record_missing(txn, volume)
         record_ways.step(txn, 0)
     return Result()

@@ -10,15 +10,14 @@ import contextlib
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys
-from keelfs.core.cluster import moves
+from keelfs.core import codec, keys, quarantine
 from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.lookup import find
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
-from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.txn import WriteTxn
 
 #: The entries and directories that one step reads. Other operations wait meanwhile.
 STEP: Final = 500
@@ -43,14 +42,9 @@ def step(txn: WriteTxn, after: int) -> None:
         txn.delete(keys.UNRECORDED)
 
 
-def may_change(txn: ReadTxn, volume: int) -> bool:
-    """Whether an operation of the whole cluster may write a volume's keys."""
-    return not moves.is_frozen(txn, volume) and txn.get(keys.quarantine(volume)) is None
-
-
 def _record(txn: WriteTxn, ino: int, removal: budgets.Removal, ways: dict[int, bytes]) -> int:
     """Return how many directories were read. `ways` has the digests that this step knows, by directory."""
-    entry = find(txn, ino) if removal.origin is None and may_change(txn, removal.volume) else None
+    entry = find(txn, ino) if removal.origin is None and quarantine.may_change(txn, removal.volume) else None
     if entry is None or not entry.uid or not entry.flags & TRASHED:
         return 0
     work = 0

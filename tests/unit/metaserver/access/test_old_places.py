@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from keelfs.client.attr import Attr
-from keelfs.core import codec, former_barriers, keys, reads
+from keelfs.core import codec, former_barriers, keys, quarantine, reads
 from keelfs.core import entry as ops
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import formats
@@ -30,6 +30,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.access.trash_rights import TrashRights
 from keelfs.metaserver.background.old_trash import OldTrash
 from keelfs.protocol.listing_cursor import ListingCursor
+from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.core.core_world import World
 from tests.kit.servers.granted import secured
@@ -109,7 +110,7 @@ def test_opening_a_directory_reveals_no_entry_of_format_10_once_the_format_is_ra
     script = _team(10)
     older, world = _remove(script), script.world
     if not is_recorded:
-        monkeypatch.setattr(record_ways, "may_change", lambda *_: False)
+        monkeypatch.setattr(quarantine, "may_change", lambda *_: False)
     world.serve(ops.RaiseFormat(formats.NEWEST))
     assert _admitted(script, older) == [False, False, is_recorded]
     script.run("create /team/d/f 644")
@@ -144,17 +145,31 @@ def test_the_owner_reaches_a_large_trash_of_format_10_during_and_after_its_recor
     assert [_admitted(script, entry) for entry in entries] == 9 * [[False, False, False]]
 
 
+async def _old_trash(site) -> list[int]:
+    await site.apply(ops.RaiseFormat(formats.OLDEST))
+    await site.admin.make_volume(trash_days=1)
+    peer, files, cred = await site.admin.peer(), [], pb.Cred(uid=OWNER, gid=100, skip_checks=True)
+    for _ in range(5):
+        files.append(ino_of(await peer.change(create=pb.Create(parent=peer.root, name=b"f", mode=0o644, cred=cred))))
+        ino_of(await peer.change(unlink=pb.Unlink(parent=peer.root, name=b"f", cred=cred)))
+    return files
+
+
+async def test_finalize_returns_only_when_all_ways_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record_ways, "STEP", 1)
+    monkeypatch.setattr(OldTrash, "run", lambda _: asyncio.Event().wait())
+    async with secured(tmp_path) as site:
+        files = await _old_trash(site)
+        async with site.admin.admin_stub() as stub:
+            await stub.Finalize(admin_pb2.FinalizeRequest())
+        assert all(budgets.find(site.server.store, ino).origin for ino in files)
+
+
 @pytest.mark.parametrize("is_interrupted", [False, True])
 async def test_the_leader_records_all_ways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool) -> None:
     monkeypatch.setattr(record_ways, "STEP", 1)
     async with secured(tmp_path) as site:
-        await site.apply(ops.RaiseFormat(formats.OLDEST))
-        await site.admin.make_volume(trash_days=1)
-        peer, store = await site.admin.peer(), site.server.store
-        files, cred = [], pb.Cred(uid=OWNER, gid=100, skip_checks=True)
-        for _ in range(5):
-            files.append(ino_of(await peer.change(create=pb.Create(parent=peer.root, name=b"f", mode=0o644, cred=cred))))
-            ino_of(await peer.change(unlink=pb.Unlink(parent=peer.root, name=b"f", cred=cred)))
+        files, store = await _old_trash(site), site.server.store
         with monkeypatch.context() as stalled:
             if is_interrupted:
                 stalled.setattr(OldTrash, "_step", lambda _: stall.set() or asyncio.Event().wait())
