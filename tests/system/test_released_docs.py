@@ -1,7 +1,7 @@
 """Programs that follow the manual of 0.5.0 keep working: its examples run against this code, as in test_docs_examples.py.
 
 Each command must end with the exit code that its page expects. What `keelfs` prints for people may change, so only the output
-of other programs is compared. The blocks that need Kubernetes, Slurm or packages do not run.
+of other programs is compared. The blocks that need Kubernetes, Slurm or packages do not run. ecosystem/ runs those of fsspec.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 from tests.kit.examples.blocks import ROOT, Block, Step, blocks_in
 from tests.kit.examples.comparison import ELISION
 from tests.kit.examples.reader import REFRESH
-from tests.kit.real.releases import FIRST
+from tests.kit.real.releases import FIRST, released_page
 from tests.kit.real.zygote import zygote
 from tests.system.docs_machine import TIMEOUT_S, follow_first_guides, follow_page, follow_policies
 
@@ -58,7 +58,7 @@ PAGES = [line.partition(":")[2] for line in git("grep", "-l", "^```console$", FI
 
 
 def released_blocks(page: str, place: str = "") -> list[Block]:
-    text = git("show", f"{FIRST}:{page}")
+    text = released_page(page)
     for step in UPGRADE_STEPS:
         if step.page == page:
             text, count = re.subn(step.old, step.new, text)

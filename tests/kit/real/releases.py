@@ -74,6 +74,12 @@ def unpack(commit: str, directory: Path) -> None:
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 
+def released_page(page: str) -> str:
+    """Return a page of the manual of 0.5.0."""
+    require("history")
+    return subprocess.check_output(["git", "-C", ROOT, "show", f"{FIRST}:{page}"], text=True)
+
+
 def _write_next(directory: Path) -> None:
     for part in ("keelfs", CHART):
         shutil.copytree(ROOT / part, directory / part)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.system.ecosystem.container import Team, running
 
-_LARGE = ["test_distributed_checkpoint.py", "test_hugging_face.py", "test_libraries.py"]
+_LARGE = ["test_distributed_checkpoint.py", "test_hugging_face.py", "test_libraries.py", "test_released_guide.py"]
 collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else _LARGE
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.tls.certificates import make_client
-from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.blocks import Block
 from tests.kit.examples.reader import follow
 from tests.kit.real.cluster import SUITE_SETTINGS, Cluster
 from tests.kit.stores.object_servers import CREDENTIALS, Bucket, Processes, start_moto
@@ -90,10 +90,10 @@ class Team:
         assert self.in_container(*program, f"read={self.url}/a", f"write={self.url}/b").splitlines() == expected
         assert self.on_host(*program, f"read={self.mounted}/b").splitlines() == expected
 
-    def follow_guide(self, kind: str) -> None:
-        """Run the guide's blocks that begin with ```python KIND, as one program."""
+    def follow_guide(self, blocks: list[Block]) -> None:
+        """Run Python blocks of the guide as one program."""
         place = re.sub("keel://|,[^/]*", "", self.url)  # only one node's address, as in the guide
-        follow(blocks_of(GUIDE, kind), partial(self.in_container, "-c"), {_GUIDE_PLACE: place})
+        follow(blocks, partial(self.in_container, "-c"), {_GUIDE_PLACE: place})
 
 
 def _run(command: list[object], env: dict[str, str]) -> str:

@@ -8,6 +8,7 @@ import fsspec
 import pytest
 
 from keelfs.tls.certificates import make_client
+from tests.kit.examples.blocks import blocks_of
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.waiting import wait_for
 from tests.system.ecosystem.container import GUIDE, UID
@@ -48,7 +49,7 @@ def test_pyarrow_and_safetensors_in_a_container_exchange_files_with_a_mount(team
 @pytest.mark.examples(page=GUIDE)
 def test_the_examples_of_the_fsspec_guide_run(team):
     with no_refusal(team):
-        team.follow_guide("run")
+        team.follow_guide(blocks_of(GUIDE, "run"))
 
 
 def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(team):

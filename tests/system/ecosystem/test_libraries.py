@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tests.kit.examples.blocks import blocks_of
 from tests.kit.real import programs
 from tests.system.ecosystem.container import GUIDE, PYTHON, ROOT
 
@@ -19,7 +20,7 @@ def test_a_library_reads_and_writes_the_same_data_by_url_and_by_mount(team, libr
 
 @pytest.mark.examples(page=GUIDE)
 def test_the_examples_in_the_ecosystem_guide_work_with_the_real_libraries(team):
-    team.follow_guide("ecosystem")
+    team.follow_guide(blocks_of(GUIDE, "ecosystem"))
 
 
 def test_the_url_benchmark_runs(home):
