@@ -237,6 +237,30 @@ def test_old_data_is_named_as_old_and_stays_untouched() -> None:
 
 @pytest.mark.full
 @pytest.mark.usefixtures("expected")
+@pytest.mark.parametrize("commit", ["0f2f7aa85", NEWEST])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "fsck",
+        "fsck --repair --yes",
+        "server",
+        "cluster init --name n1 --listen 127.0.0.1:7420",
+        "cluster recover",
+        "cluster recover --yes-i-accept-data-loss",
+        "cluster waive 9999",
+    ],
+)
+def test_every_command_names_an_old_node_of_a_cluster_as_old(words: str) -> None:
+    before = contents("restored")
+    result = command(*words.split(), "--data", Path("restored").absolute(), check=False)
+    assert result.returncode
+    assert "older than 0.4.0" in result.stderr
+    assert "Traceback" not in result.stderr
+    assert contents("restored") == before
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("expected")
 @pytest.mark.parametrize("commit", [NEWEST])
 @pytest.mark.parametrize(
     ("key", "value", "reason"),

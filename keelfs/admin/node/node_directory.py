@@ -31,7 +31,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, SkipNumbers
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.migrations import withdrawn
+from keelfs.metaserver.migrations import old_log, withdrawn
 from keelfs.metaserver.replica import distances, log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
@@ -128,6 +128,7 @@ def require_original(directory: Path, danger: str) -> None:
     """
     parent = Path(os.path.abspath(directory)).parent
     with translating_errors(directory):
+        old_log.refuse_if_old(directory)  # first, because the advice for a copy would change the directory
         for path in (directory, parent.parent) if parent.name == group_directory.GROUPS else (directory,):
             if copy_guard.is_copy(path):
                 raise ClientError(copy_guard.refusal(path, danger=danger), exit_code=ExitCode.USAGE)
@@ -399,6 +400,7 @@ def state_index(directory: Path) -> int:
 @contextlib.contextmanager
 def _state(directory: Path) -> Iterator[LmdbStore | None]:
     """Open the directory's state read-only, or yield None if it has no state. Raises StoreError."""
+    old_log.refuse_if_old(directory)
     try:
         store = LmdbStore.open(directory / STATE_NAME, create=False, readonly=True)
     except StoreMissing:
@@ -409,6 +411,8 @@ def _state(directory: Path) -> Iterator[LmdbStore | None]:
 
 
 def _require_no_node(directory: Path) -> None:
+    with translating_errors(directory):
+        old_log.refuse_if_old(directory)
     if is_node(directory):
         raise ClientError(
             f"{directory} belongs to a cluster's node already; start it with: "
