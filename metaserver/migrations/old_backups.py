@@ -9,7 +9,7 @@ from typing import Final
 from keelfs.base.manual import OLD_DATA_STEPS
 from keelfs.objects.object_store import ObjectMissing, ObjectStore
 
-ADVICE: Final = f"are of a KeelFS older than 0.4.0. Restoring them takes other steps (see {OLD_DATA_STEPS})"
+ADVICE: Final = f"are of a KeelFS older than 0.4.0. Restoring or deleting them takes other steps (see {OLD_DATA_STEPS})"
 
 _MAGIC: Final = b"KEELBAK1"
 #: Before there were archives, a backup was a dump in a folder that is named after the volume and the time.

@@ -49,6 +49,8 @@ def opened(directory: Path) -> Iterator[LmdbStore]:
     Raises ClientError, LogCorrupt, StoreError, OSError.
     """
     if not old_log.is_old(directory):
+        if nodes := sorted(filter(old_log.is_old, directory.glob("*/"))):  # as `keelfs up` has arranged them
+            raise ClientError(f"{directory} only contains data directories; name one, such as {nodes[0]}")
         raise ClientError(f"{directory} is not the data directory of a KeelFS older than 0.4.0; later ones need no conversion")
     disk = RealDisk()
     with contextlib.ExitStack() as stack:

@@ -221,13 +221,15 @@ def test_old_objects_are_read_in_ranges_and_from_the_disk_cache(tmp_path: Path, 
 
 @pytest.mark.usefixtures("expected")
 @pytest.mark.parametrize("commit", COMMITS)
-def test_old_data_is_named_as_old_and_stays_untouched() -> None:
+def test_old_data_is_named_as_old_and_stays_untouched(tmp_path_factory: pytest.TempPathFactory) -> None:
     before = contents(".")
     for directory in ("stopped", "killed"):
         with pytest.raises(ClientError, match=r"older than 0\.4\.0 .* `keelfs cluster convert`"):
             StoppedNode(Path(directory))
         with pytest.raises(ClientError, match=r"older than 0\.4\.0"):
             node_directory.found_new_cluster(Path(directory), node_settings.complete(name="n1", listen="127.0.0.1:7420"))
+    with pytest.raises(ClientError, match="only contains data directories; name one, such as killed"):
+        conversion.convert(Path(), tmp_path_factory.mktemp("elsewhere") / NEW)
     with pytest.raises(ClientError, match="must stay as it is"):
         conversion.convert(Path("stopped"), Path("stopped/new"))
     with pytest.raises(ClientError, match=r"are of a KeelFS older than 0\.4\.0"), source.open_store_archive(store(), "", None):
