@@ -9,7 +9,8 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
-from keelfs.client.session.held_inodes import HELD_MAX, HeldInodes
+from keelfs.client.session.held_inodes import HELD_MAX, HeldInodes, numbers_in
+from keelfs.core.snapshots.numbering import INO_BITS
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord, Slots
 
@@ -73,6 +74,7 @@ class RecordedInodes:
         self._memory = slots.memory
         self._tables: list[int] = []  # their slots
         self._offsets: dict[int, int] = {}  # of the entries, by inode
+        self._snapshot_slots: set[int] = set()  # as in HeldInodes
         self._free: list[int] = []
         self._unchecked_slot: int | None = None
         self._is_closed = False
@@ -81,6 +83,10 @@ class RecordedInodes:
     @property
     def is_empty(self) -> bool:
         return not self._offsets
+
+    def holds(self, ino: int) -> bool:
+        """Whether an inode with this number is recorded, in the live state or in a snapshot."""
+        return any(number in self._offsets for number in numbers_in(self._snapshot_slots, ino))
 
     def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.UNCHECKED:
@@ -98,6 +104,7 @@ class RecordedInodes:
                 self._free.append(offset)
             else:
                 self._offsets[ino] = offset
+                self._snapshot_slots.add(ino >> INO_BITS)
                 if state == _LOST:
                     self.set_has_lost(True)
 
@@ -111,6 +118,7 @@ class RecordedInodes:
             held.births.put(ino, birth)
             if state == _LOST:
                 held.lost[ino] = birth
+        held.snapshot_slots.update(self._snapshot_slots)
         held.is_unchecked, held.log = self._unchecked_slot is not None, self
         held.is_partial = not self._marks.is_complete
         if held.is_partial and self._marks.has_lost:
@@ -125,6 +133,7 @@ class RecordedInodes:
                     self._marks.set_incomplete()
                 return
             offset = self._offsets[ino] = self._free.pop()
+            self._snapshot_slots.add(ino >> INO_BITS)
         # The state is stored last, so that a crash cannot leave half an entry. `pack_into` would clear it first.
         self._memory[offset + 1 : offset + _ENTRY.size] = _ENTRY.pack(_FREE, ino, birth)[1:]
         self._memory[offset] = _LOST if is_lost else _HELD

@@ -96,6 +96,10 @@ class RecordedTree(TreeLog):
             self._records.closed[name].held.drop(ino)
             self._records.drop_if_unused(name)
 
+    def holds(self, name: str, ino: int) -> bool:
+        records = self._records.attached.get(name) or self._records.closed.get(name)
+        return not self._records.held_marks.is_complete or (records is not None and records.held.holds(ino))
+
     def begin_serving(self, name: str) -> None:
         if self._records.tree.has_loss(name):
             self._records.tree.set_loss(name, is_due=False)

@@ -1,7 +1,7 @@
 """Remembers the volume of every inode that was seen below a junction.
 
-Entries are never removed, because a program may keep an inode number indefinitely. Neighboring numbers share a bitmap, so that
-100 million files take about 50 MB.
+An entry stays until another volume gets its number, because a program may keep an inode number indefinitely. Neighboring
+numbers share a bitmap, so that 100 million files take about 50 MB.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ def range_of(ino: int) -> int:
 class Homes[T]:
     """Maps each inode to its *home* volume, or to `default` if the inode was never added.
 
-    After each `add`, `on_add` is called with the arguments that `restore` needs to rebuild the changed bitmap.
+    `add` and `remove` call `on_change` with the arguments that `restore` needs to rebuild the changed bitmap.
     """
 
-    def __init__(self, default: T, on_add: Callable[[T, int, int], None]) -> None:
-        self._on_add = on_add
+    def __init__(self, default: T, on_change: Callable[[T, int, int], None]) -> None:
+        self._on_change = on_change
         self._default = default
         self._bitmaps: dict[int, dict[T, int]] = {}
         self._tables: dict[int, list[T]] = {}
@@ -44,7 +44,17 @@ class Homes[T]:
         bitmap = bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
         if number in self._tables:
             self._tables[number][ino & _LOW] = home
-        self._on_add(home, number, bitmap)
+        self._on_change(home, number, bitmap)
+
+    def remove(self, ino: int) -> None:
+        """Map an inode that was added to `default` again."""
+        number, bit = range_of(ino), 1 << (ino & _LOW)
+        if number in self._tables:
+            self._tables[number][ino & _LOW] = self._default
+        bitmaps = self._bitmaps[number]
+        for home in [home for home, bits in bitmaps.items() if bits & bit]:
+            bitmaps[home] ^= bit
+            self._on_change(home, number, bitmaps[home])
 
     def restore(self, home: T, number: int, bitmap: int) -> None:
         self._bitmaps.setdefault(number, {})[home] = bitmap

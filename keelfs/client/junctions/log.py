@@ -49,6 +49,9 @@ class VolumeLog:
             if self._meta is None and not self._held.births:
                 self._held = None
 
+    def holds(self, ino: int) -> bool:
+        return self._held is not None and self._held.holds(ino)
+
     async def recover(self, data: StoreDataPath, keyring: Keyring, files: FileSystem) -> None:
         """Recover an earlier process's state, if any, as the last step before the file system serves. Raises FsError."""
 

@@ -78,6 +78,12 @@ def _unchanged(volume: AttachedVolume, result: Any) -> Any:
     return result
 
 
+def _in_use(ino: int) -> FsError:
+    return FsError(
+        errno.ESTALE, f"inode number {ino} is still in use here for a lost file of another volume; close it, or mount again"
+    )
+
+
 class _Names(NameOperations, Protocol):
     """NameOperations for clients without FUSE, which make additional calls and need some calls to be coroutines.
 
@@ -167,9 +173,13 @@ class Junctions:
         return self._top if route is None else route[1]
 
     def register_inode(self, ino: int, volume: str) -> None:
-        """Record the volume of an inode that was not looked up through this object, such as one found before os.fork."""
-        if (home := self.volumes.named(volume)) is not self.volumes.top:
-            self.volumes.homes.add(ino, home)
+        """Record the volume of an inode that was not looked up through this object, such as one found before os.fork.
+
+        Raises ESTALE if another volume still holds the number.
+        """
+        if not self.volumes.claim(ino, home := self.volumes.named(volume)):
+            raise _in_use(ino)
+        if home is not self.volumes.top:
             self.start_routing()
 
     # the rest of Operations
@@ -190,10 +200,7 @@ class Junctions:
             self._top.operations.forget(inodes)
             return
         for ino in inodes:
-            if (home := self.volumes.homes.of(ino)).client is not None:
-                home.client.operations.forget((ino,))
-            else:
-                self.volumes.log.forget(home.name, ino)
+            self.volumes.forget(ino, self.volumes.homes.of(ino))
 
     def resume_write(self, ino: int, fh: int, offset: int, count: int, flags: int) -> Awaitable[int]:
         return result_of(self._routed.call("resume_write", _unchanged, ino, fh, offset, count, flags))
@@ -477,29 +484,38 @@ class _Routed:
     # results
 
     def _show_attr(self, volume: AttachedVolume, attr: Attr) -> Attr:
-        if volume is self.volumes.top:
-            return attr
+        """Translate attributes for the caller. Raises ESTALE if another volume still holds their number."""
         if attr.ino != volume.root or volume.junction is None:
-            self.volumes.homes.add(attr.ino, volume)
+            if not self.volumes.claim(attr.ino, volume):
+                raise _in_use(attr.ino)
             return attr
         volume.root_attr = shown_at(attr, volume.junction.attr)
         return volume.root_attr
 
     def _show_created(self, volume: AttachedVolume, created: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
-        return self._show_attr(volume, created[0]), created[1]
+        attr, opened = created
+        try:
+            return self._show_attr(volume, attr), opened
+        except FsError:
+            if volume.client is not None:  # the caller never gets the handle, so it cannot release it
+                volume.client.operations.locks.release(attr.ino, opened.fh)
+            raise
 
     def _show_entry(self, volume: AttachedVolume, attr: Any) -> Any:
         """Translate the attributes of a directory entry, if any, for the caller. Also detect new and detached junctions."""
         if attr is None:
             return None
+        shown = self._show_attr(volume, attr)  # first, because a junction with this number may be a lost one
+        if shown.ino != attr.ino:  # a root, whose real number may also be that of a lost junction
+            return shown
         junction = self.volumes.junctions.get(attr.ino)
         # Update a known junction only from newer attributes, because a listing may have older ones.
         if junction is None or junction.attr.data_version < attr.data_version:
             if not (attr.inode_flags & JUNCTION and is_live(attr.ino)):
                 if junction is not None:
                     self.volumes.set_junction(attr.ino, None)
-                return self._show_attr(volume, attr)
-            junction = Junction(self._show_attr(volume, attr), volume)
+                return shown
+            junction = Junction(shown, volume)
             self.volumes.set_junction(attr.ino, junction)
         self._tree.start_routing()
         if (target := junction.bound) is not None and target.root_attr is not None:
@@ -520,13 +536,17 @@ class _Routed:
 
     def _show_item(self, volume: AttachedVolume, item: DirItem) -> DirItem:
         if item.attr is not None:
-            attr = self._show_entry(volume, item.attr)
+            try:
+                attr = self._show_entry(volume, item.attr)
+            except FsError:  # the name is still listed, and its lookup gives the error
+                return item._replace(attr=None)
             if item.ino not in self.volumes.junctions:
                 return item
             return item._replace(attr=attr if self.volumes.kernel is None else None)
-        if volume is not self.volumes.top:
-            self.volumes.homes.add(item.ino, volume)
-        return item._replace(ino=volume.shown(item.ino)) if item.ino == volume.root else item
+        if (shown := volume.shown(item.ino)) != item.ino:
+            return item._replace(ino=shown)
+        self.volumes.claim(item.ino, volume)  # without attributes, a number that is refused reaches no new inode
+        return item
 
     def _show_page(self, volume: AttachedVolume, page: tuple[list[DirItem], bytes | None] | None) -> Any:
         return page and (list(self.show_items(volume, page[0])), page[1])

@@ -6,6 +6,8 @@ Rules
    call on the root opens the volume.
  - A client shows a volume at only one junction, because the kernel allows a directory only one name. Other junctions to the
    same volume give ELOOP.
+ - An inode number has one home. After a rollback, another volume may get the number of a lost inode. That volume cannot hand it
+   out while the lost inode is held (session/held_inodes.py), because calls name an inode only by its number.
  - A volume without open files is closed after IDLE_S, or when more than OPEN_MAX volumes are open. The next call opens it
    again. But a volume is not closed before its changes are durable. If changes were lost, it stays open until an fsync of its
    root or of the mount point has reported the loss.
@@ -33,6 +35,7 @@ from keelfs.client.junctions.log import VolumeLog
 from keelfs.client.operations import Caller, KernelCache, Operations
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.core.inode.junctions import TARGET
+from keelfs.core.snapshots.numbering import split
 
 OPEN_MAX: Final = 32
 IDLE_S: Final = 300.0
@@ -132,6 +135,10 @@ class TreeLog:
         if name in self._logs:
             self._logs[name].forget(ino)
 
+    def holds(self, name: str, ino: int) -> bool:
+        """Whether an inode of an attached volume, open or not, may be held under this number (HeldInodes.holds)."""
+        return name in self._logs and self._logs[name].holds(ino)
+
     def begin_serving(self, name: str) -> None:
         """Called when the volume is open and connected to the kernel's caches."""
 
@@ -168,6 +175,7 @@ class AttachedVolumes:
         self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
         self.has_lost = False  # whether an attached volume has lost written data
+        self._top_files = top.files
         self._start = start
         self._is_closed = False
         self._by_name = {self.top.name: self.top}
@@ -219,6 +227,28 @@ class AttachedVolumes:
 
     def named(self, name: str) -> AttachedVolume:
         return self._by_name.setdefault(name, AttachedVolume(name))
+
+    def claim(self, ino: int, volume: AttachedVolume) -> bool:
+        """Make `volume` the home of a number that it is about to hand out. Returns False if another volume still holds it."""
+        if (home := self.homes.of(ino)) is not volume:
+            # Do not ask whether the holder's inode is lost: its session may not have heard of the rollback yet.
+            if self._top_files.cache.held.holds(ino) if home is self.top else self.log.holds(home.name, ino):
+                self.forget(ino, volume)  # the volume has noted it as held, and the kernel will never evict it
+                return False
+            if (junction := self.junctions.get(split(ino)[1])) is not None and junction.above is not volume:
+                self.set_junction(junction.attr.ino, None)
+            if home is not self.top:
+                self.homes.remove(ino)
+        if volume is not self.top:
+            self.homes.add(ino, volume)
+        return True
+
+    def forget(self, ino: int, volume: AttachedVolume) -> None:
+        """Tell a volume, open or not, that the kernel does not hold one of its inodes."""
+        if volume.client is not None:
+            volume.client.operations.forget((ino,))
+        else:
+            self.log.forget(volume.name, ino)
 
     def find(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int] | None:
         """Return an inode's volume, that volume's client, and the inode's number there.

@@ -8,6 +8,7 @@ Rules
    time. Numbers are assigned in ascending order, so the check goes downwards, and ends at the first inode that has survived.
  - A request that names a lost inode fails with ESTALE.
  - A new inode with that number is neither cached nor handed out, until the lost one is no longer held.
+ - That also applies if the new inode is in another volume of the client (junctions/volumes.py).
  - The kernel holds its inodes across a takeover, so a HeldLog passes all this on to the next process.
  - It also holds them while an attached volume is closed, so all this outlives the session (junctions/log.py).
  - If a process gets only a *partial* list, it cannot tell which inodes are lost. After a rollback, all count as lost.
@@ -26,7 +27,7 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.session.events import SessionEvents
 from keelfs.core.operations import REQUESTS
-from keelfs.core.snapshots.namespace import split
+from keelfs.core.snapshots.namespace import INO_BITS, number_in, split
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class HeldInodes:
     def __init__(self) -> None:
         self.births: Recent[int, bytes] = Recent(HELD_MAX)
         self.lost: dict[int, bytes] = {}
+        self.snapshot_slots: set[int] = set()  # of all inodes that were ever in `births`; 0 is the live state
         self.root = 0
         self.is_unchecked = False  # the state has gone back, and `lost` is not complete yet
         self.is_partial = False  # the kernel may hold inodes that `births` lacks
@@ -79,6 +81,7 @@ class HeldInodes:
                 errno.ESTALE, f"inode number {attr.ino} is still in use here for a lost file; close it, or mount again"
             )
         self.births.put(attr.ino, attr.raw[_BIRTH])
+        self.snapshot_slots.add(attr.ino >> INO_BITS)
         if self.log is not None:
             self.log.save(attr.ino, attr.raw[_BIRTH])
 
@@ -88,6 +91,7 @@ class HeldInodes:
         for _, ino, _, _, attr in items:
             if attr is not None:
                 put(ino, attr.raw[_BIRTH])
+                self.snapshot_slots.add(ino >> INO_BITS)
                 if log is not None:
                     log.save(ino, attr.raw[_BIRTH])
 
@@ -126,6 +130,11 @@ class HeldInodes:
     def is_lost(self, ino: int) -> bool:
         return ino in self.lost or (self.spared is not None and ino != self.root and ino not in self.spared)
 
+    def holds(self, ino: int) -> bool:
+        """Whether an inode with this number is held or counts as lost, in the live state or in a snapshot."""
+        numbers = numbers_in(self.snapshot_slots, ino)
+        return self.is_lost(ino) or any(self.births.peek(number) is not None for number in numbers)
+
     def is_taken(self, attr: Attr) -> bool:
         """Whether a lost inode has the number of this one."""
         if not self.has_lost:
@@ -143,6 +152,12 @@ class HeldInodes:
             return any(map(self.is_lost, inodes))
         # The root is refused too. Otherwise programs could create files there that they cannot use.
         return any(ino in self.lost or ino not in self.spared for ino in inodes)
+
+
+def numbers_in(snapshot_slots: Iterable[int], ino: int) -> list[int]:
+    """Return the number that an inode has in each of these slots."""
+    live = split(ino)[1]
+    return [number_in(slot, live) for slot in snapshot_slots]
 
 
 def named_inodes(request: pb.Request) -> Iterator[int]:

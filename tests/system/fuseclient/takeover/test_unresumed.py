@@ -111,7 +111,7 @@ async def test_syncing_a_mount_fails_while_takeover_records_hold_unsaved_writes(
     records = open_records(tmp_path, continues=False)
     with contextlib.closing(records.slots):
         records.add("v").writes.file(7).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
-        top = MagicMock(**{"operations.syncfs": AsyncMock()})
+        top = MagicMock(**{"operations.syncfs": AsyncMock(), "files.cache.held.holds.return_value": False})
         junctions = Junctions(
             AttachedVolumes(
                 top,
