@@ -84,6 +84,7 @@ class Model:
     trashed: list[Place] = field(default_factory=list)
     open_files: list[OpenFile] = field(default_factory=list)
     new_data_keys: int = 0
+    has_started: bool = False  # whether all servers have ever restarted together
     ages: Ages = field(default_factory=Ages)
     arrivals: Iterator[int] = field(default_factory=itertools.count)
     has_future_log: bool = False

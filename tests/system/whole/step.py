@@ -162,6 +162,7 @@ class Step:
 
         Call this after a verb's own checks, which must pass without a claim.
         """
+        self.model.has_started = True
         for volume in VOLUMES:
             self.command("volume", "claim", self.world.cluster.url_of(volume))
 

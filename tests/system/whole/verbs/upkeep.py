@@ -32,6 +32,8 @@ def move_volume(step: Step) -> None:
         reader.moves += reader.volume == volume
     step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], done="already")
     step.model.ages.record_event("a move to another Raft group", volume)
+    if step.model.has_started:  # the new group has started too, and does not know of the claim
+        step.command("volume", "claim", step.world.cluster.url_of(volume))
 
 
 @verb(Kind.UPKEEP, weight=1)
