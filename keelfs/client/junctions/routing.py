@@ -509,8 +509,13 @@ class _Routed:
         if shown.ino != attr.ino:  # a root, whose real number may also be that of a lost junction
             return shown
         junction = self.volumes.junctions.get(attr.ino)
-        # Update a known junction only from newer attributes, because a listing may have older ones.
-        if junction is None or junction.attr.data_version < attr.data_version:
+        # Update a known junction only from newer attributes, because a listing may have older ones. After a rollback, another
+        # inode can have its number.
+        if (
+            junction is None
+            or junction.attr.data_version < attr.data_version
+            or junction.attr.fields.btime_ns != attr.fields.btime_ns
+        ):
             if not (attr.inode_flags & JUNCTION and is_live(attr.ino)):
                 if junction is not None:
                     self.volumes.set_junction(attr.ino, None)

@@ -20,11 +20,13 @@ from keelfs.client.junctions.routing import Junctions
 from keelfs.client.operations import DirItem, Opened
 from keelfs.client.session.held_inodes import HeldInodes
 from keelfs.core import entry
+from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.snapshots.namespace import number_in
 from keelfs.fuseclient.takeover.records import TakeoverRecords, open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 from keelfs.metaserver.replica.distances import Restart
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
@@ -231,6 +233,18 @@ async def test_a_lost_junction_gives_way_to_a_file(mount: Mount) -> None:
     assert await refusal(mount.look_up("a", b"new")) == errno.ESTALE
     mount.files.forget([lost])
     await mount.check_new_file_works("a")
+
+
+async def test_a_lost_junction_gives_way_to_a_directory_of_the_same_volume(mount: Mount) -> None:
+    await mount.start_worker()
+    mount.files.forget([lost := await mount.hold_junction()])
+    await mount.go_back()
+    assert (
+        ino_of(await (await mount.site.peer()).change(mkdir=pb.MkDir(parent=mount.roots["vol"], name=b"new", mode=0o755)))
+        == lost
+    )
+    assert not (await mount.look_up("vol", b"new")).inode_flags & JUNCTION
+    await mount.check_new_file_works("vol")
 
 
 async def test_a_root_may_have_a_held_number_because_it_is_shown_with_another(mount: Mount) -> None:
