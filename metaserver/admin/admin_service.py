@@ -205,7 +205,12 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._collect_journals(request.volume, call)
         trash_admin.remover(request, call)  # authorize first, so that a refused call recalls no leases
         volume = self._find(request.volume)
-        remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
+
+        async def remove(claims: Claims) -> admin_pb2.RemoveTreeReply:
+            await leader_state.background.open_removals.catch_up()  # the recalled journals may have moved directories
+            call.require_grants()  # they may have been revoked meanwhile
+            return await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call, claims)
+
         reply = await leader_state.leasing.change_names(volume.id, call.require_grants, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await free_owners(self._txn, leader_state.writes, leader_state.background.share, reply.ino)

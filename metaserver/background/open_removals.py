@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Container, Set
-from itertools import chain, islice
+from itertools import batched, chain
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -73,6 +73,7 @@ class OpenRemovals:
         self._last_names: set[int] = set()  # files whose only name may be in a tree in the trash
         self._needs_survey = False
         self._wake = asyncio.Event()
+        self._catching_up = asyncio.Lock()
 
     @property
     def handlers(self) -> Handlers:
@@ -152,6 +153,7 @@ class OpenRemovals:
 
     async def run(self) -> None:
         """Keep the records up to date, until cancelled."""
+        self.survey()  # the files that an earlier leader has counted follow moves too
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -160,16 +162,21 @@ class OpenRemovals:
                 await self._survey()
             if self._last_names:
                 await self._split_off()
+            await self.catch_up()
+            self._still_counted()
+
+    async def catch_up(self) -> None:
+        """Correct the records after all removals and moves so far. Call this before a tree is deleted and its place lost."""
+        async with self._catching_up:
             if self._moved:
                 await self._follow_moves()
-            while batch := [*islice(self._due, BATCH)]:
+            for batch in batched([*self._due], BATCH, strict=False):
                 for ino in batch:
                     del self._due[ino]
                 if due := [*filter(None, map(self._operation, batch))]:
                     await self._log(due)
                 await asyncio.sleep(0)
-                self._forget_closed()  # other volumes can keep this loop running
-            self._still_counted()
+                self._forget_closed()  # other volumes can keep adding files meanwhile
 
     def _forget_closed(self) -> None:
         self._uncounted.difference_update(ino for ino in self._maybe_closed if not self._open_files.held(ino))
@@ -204,18 +211,21 @@ class OpenRemovals:
                 await trashed_trees.split_files(txn, self._writes, self._share, directory, inside)
 
     async def _follow_moves(self) -> None:
-        moved, self._moved = self._moved, set()
+        noted = set(self._moved)  # they stay noted if the caller is cancelled
         with contextlib.suppress(CorruptState):
-            moved = {key for key in moved if (account := quotas.by_key(self._txn, key)) is not None and account.unnamed.inodes}
+            moved = {key for key in noted if (account := quotas.by_key(self._txn, key)) is not None and account.unnamed.inodes}
             async for ino in paced([*self._watched] if moved else []):
                 if (record := unnamed.find(self._txn, ino)) is not None and not moved.isdisjoint(record.accounts):
                     self._look_at(ino)
+        self._moved -= noted
 
     def _operation(self, ino: int) -> ops.CountRemoved | None:
         """Return the operation that corrects a file's record, if that is wrong."""
         is_open = self._open_files.count_of_inode(ino) > 0
         if not is_open and (self._open_files.held(ino) or not (ino in self._closed or self._orphans.knows_openers(ino))):
-            return None  # `freed` or `survey` follows when this is known
+            if self._txn.get(keys.unnamed(ino)) is None:
+                return None  # `freed` or `survey` follows when this is known
+            is_open = True  # until then it stays counted, and follows moves
         if not is_open:
             self._watched.discard(ino)
         op = ops.CountRemoved(Ino(ino), is_open)

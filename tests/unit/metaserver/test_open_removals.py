@@ -183,3 +183,40 @@ async def test_a_removed_file_follows_its_directory_in_a_volume_without_limits(t
         assert [await files_under_new_quota(stub, path) for path in (b"/first", b"/second", b"/third")] == [0, 0, 1]
         await peer.send(pb.ClientFrame(released=[ino]))
         await until(lambda: not is_counted(harness, ino))
+
+
+async def remove_in_first(harness) -> int:
+    """Return an open file that was removed from /first/d, and is counted."""
+    await harness.make_volume(trash_days=1)
+    await limit(harness)
+    peer = await harness.peer()
+    first, _ = [await mkdir(peer, peer.root, name) for name in (b"first", b"second")]
+    ino = ino_of(await peer.create(b"log", directory := await mkdir(peer, first, b"d")))
+    assert not (await peer.unlink(b"log", directory)).errno
+    await until(lambda: is_counted(harness, ino))
+    return ino
+
+
+async def move_and_delete(harness) -> list[int]:
+    """Move /first/d to /second, delete it there, and return how many files the two directories count."""
+    peer = await harness.peer()
+    first, second = [ino_of(await peer.lookup(name)) for name in (b"first", b"second")]
+    assert not (await peer.change(rename=pb.Rename(parent=first, name=b"d", parent2=second, name2=b"d"))).errno
+    async with harness.admin_stub() as stub:
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/second/d", skip_trash=True))
+        return [await files_under_new_quota(stub, path) for path in (b"/first", b"/second")]
+
+
+async def test_a_removed_file_follows_a_directory_that_is_deleted_at_once(tmp_path, monkeypatch):
+    async with serving(tmp_path, volume=False) as harness:
+        await remove_in_first(harness)
+        monkeypatch.setattr(harness.server.leader_state.background.open_removals._wake, "set", lambda: None)
+        assert await move_and_delete(harness) == [0, 1]
+
+
+async def test_a_removed_file_follows_its_directory_before_its_session_returns_to_a_new_leader(tmp_path):
+    async with serving(tmp_path, volume=False) as harness:
+        ino = await remove_in_first(harness)
+    async with serving(tmp_path, volume=False) as harness:
+        assert await move_and_delete(harness) == [0, 1]
+        assert not harness.server.leader_state.background.orphans.knows_openers(ino)
