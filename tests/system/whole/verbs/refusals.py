@@ -9,6 +9,7 @@ import os
 
 from tests.kit.client.tampering import replace_object
 from tests.kit.outcomes import errno_of
+from tests.kit.real.sites import await_copy
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import Step
 from tests.system.whole.world import MOUNTS
@@ -37,6 +38,7 @@ def read_replaced_object(step: Step) -> None:
         file.write(data)
         os.fsync(file)
     uuid = json.loads(step.command("volume", "show", cluster.url, "--json", is_logged=False))["settings"]["uuid"]
+    await_copy(cluster, step.world.mirror)  # or it may find the damage, and rightly report it until its next scan
     former = {path: replace_object(path, uuid) for path in cluster.objects(f"*_{last_bytes}") - others}
     assert former
     with step.world.fresh_mount() as top, (top / name).open("rb", buffering=0) as file:
