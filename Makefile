@@ -175,6 +175,7 @@ bench-models: setup-dev ## model data behind a limited link to MinIO: cache grou
 	$(BIN)/python -m bench.models $(PEERS)
 
 bench-interfaces: $(LIBRARIES)/.ready ## every interface with small and large inputs, against JuiceFS, s3fs and etcd; updates docs/benchmarks.md
+	$(LIBRARIES)/bin/python -m pip install -q --disable-pip-version-check -e '.[gateway]'
 	$(LIBRARIES)/bin/python -m bench.interfaces --record $(PEERS)
 
 bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations
