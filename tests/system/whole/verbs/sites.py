@@ -13,9 +13,10 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.pod_traits import Trait
 from tests.kit.real.sites import await_copy, without
 from tests.kit.waiting import wait_for
-from tests.system.whole.model import AREAS, VOLUMES
+from tests.system.whole.model import AREAS, VOLUMES, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
+from tests.system.whole.tree import require_equal
 from tests.system.whole.verbs import changelog, checks, files
 from tests.system.whole.world import MOUNTS, RECOVERY_S
 
@@ -107,7 +108,9 @@ def swap_mirrored_path(step: Step) -> None:
     world.sync(MOUNTS)
     await_copy(world.cluster, world.mirror)
     with without(world.cluster):
-        step.compare(chosen, world.cluster.mount("alone", "--consistency", "local", url=world.mirror.url))
+        volume = volume_of(chosen)  # the other one has no store now, so it cannot be mounted
+        top = world.cluster.mount("alone", "--consistency", "local", url=world.mirror.url_of(volume))
+        require_equal(top / chosen.relative_to(VOLUMES[volume]), step.model.tree(chosen))
         world.cluster.unmount("alone")
     step.model.ages.record_event("a restart", *VOLUMES)
     world.leaders()
