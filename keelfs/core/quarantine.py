@@ -20,7 +20,6 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from keelfs.core import entry, keys
-from keelfs.core.cluster import moves
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 
@@ -57,11 +56,6 @@ def find(txn: ReadTxn, volume: int) -> Quarantine | None:
     """Return the volume's quarantine, or None if it has none. A damaged record counts as a quarantine."""
     value = txn.get(keys.quarantine(volume))
     return None if value is None else _read(value)
-
-
-def may_change(txn: ReadTxn, volume: int) -> bool:
-    """Whether the servers' own work may write a volume's keys: it is neither frozen for a move nor in quarantine."""
-    return not moves.is_frozen(txn, volume) and txn.get(keys.quarantine(volume)) is None
 
 
 def all_quarantines(txn: ReadTxn) -> Iterator[tuple[int, Quarantine]]:

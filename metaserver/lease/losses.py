@@ -12,8 +12,8 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
-from keelfs.core import keys, lost_changes, quarantine
-from keelfs.core.cluster import formats
+from keelfs.core import keys, lost_changes
+from keelfs.core.cluster import formats, moves
 from keelfs.core.entry import NoteLostChanges, Result, TrimLostChanges
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
@@ -101,7 +101,7 @@ class Losses:
         """Delete the records that have ended, and the reports that cover no record any more. Raises ReplicationError."""
         for volume in sorted({*self._volumes_with(keys.LOST_SESSION), *self._volumes_with(keys.LOST_REPORT)}):
             with contextlib.suppress(CorruptState):  # fsck reports damage
-                if not quarantine.may_change(self._txn, volume):
+                if not moves.may_change(self._txn, volume):
                     continue
                 async for record in paced(lost_changes.records(self._txn, volume)):
                     await self._trim(TrimLostChanges(volume, record.session, self._table.is_up_to_date(record.session)))

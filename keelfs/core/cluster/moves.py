@@ -172,6 +172,11 @@ def is_frozen(txn: ReadTxn, volume: int) -> bool:
     return value is not None and value[:2] not in _SERVED
 
 
+def may_change(txn: ReadTxn, volume: int) -> bool:
+    """Whether the servers' own work may write a volume's keys: it is neither frozen nor in quarantine."""
+    return not is_frozen(txn, volume) and txn.get(keys.quarantine(volume)) is None
+
+
 def may_delete(txn: ReadTxn, volume: int) -> bool:
     """Whether this group may delete the objects in the volume's delete queue."""
     value = txn.get(keys.move(volume))

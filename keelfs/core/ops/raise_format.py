@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 import errno
 
-from keelfs.core import codec, former_barriers, keys, quarantine
-from keelfs.core.cluster import formats
+from keelfs.core import codec, former_barriers, keys
+from keelfs.core.cluster import formats, moves
 from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.ops import record_ways
@@ -27,7 +27,7 @@ def apply(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
         links.begin_migration(txn)
         for volume in [keys.short_at(key, 1) for key, _ in txn.scan(keys.VOLUME)]:
             with contextlib.suppress(CorruptState):  # one damaged volume must not prevent the upgrade of the others
-                if quarantine.may_change(txn, volume):
+                if moves.may_change(txn, volume):
                     former_barriers.record_missing(txn, volume)
         record_ways.step(txn, 0)
     return Result()

@@ -10,7 +10,8 @@ import contextlib
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys, quarantine
+from keelfs.core import codec, keys
+from keelfs.core.cluster import moves
 from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import TRASHED
@@ -44,7 +45,7 @@ def step(txn: WriteTxn, after: int) -> None:
 
 def _record(txn: WriteTxn, ino: int, removal: budgets.Removal, ways: dict[int, bytes]) -> int:
     """Return how many directories were read. `ways` has the digests that this step knows, by directory."""
-    entry = find(txn, ino) if removal.origin is None and quarantine.may_change(txn, removal.volume) else None
+    entry = find(txn, ino) if removal.origin is None and moves.may_change(txn, removal.volume) else None
     if entry is None or not entry.uid or not entry.flags & TRASHED:
         return 0
     work = 0

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from keelfs.client.attr import Attr
-from keelfs.core import codec, former_barriers, keys, quarantine, reads
+from keelfs.core import codec, former_barriers, keys, reads
 from keelfs.core import entry as ops
 from keelfs.core.access.grant import Grant, Role
-from keelfs.core.cluster import formats
+from keelfs.core.cluster import formats, moves
 from keelfs.core.entry import ROOT, Cred
 from keelfs.core.inode import acl, gates, permission
 from keelfs.core.inode.inode_flags import BARRED
@@ -110,7 +110,7 @@ def test_opening_a_directory_reveals_no_entry_of_format_10_once_the_format_is_ra
     script = _team(10)
     older, world = _remove(script), script.world
     if not is_recorded:
-        monkeypatch.setattr(quarantine, "may_change", lambda *_: False)
+        monkeypatch.setattr(moves, "may_change", lambda *_: False)
     world.serve(ops.RaiseFormat(formats.NEWEST))
     assert _admitted(script, older) == [False, False, is_recorded]
     script.run("create /team/d/f 644")
