@@ -97,10 +97,11 @@ def _own_environment() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _lasting_leases() -> Iterator[None]:
-    """Keep a stall of a busy machine from counting as a pause of the clients in this process, which would cost them leases."""
+    """Keep a stall of a busy machine from costing this process's clients leases, as their pause or as the leader's work."""
     with (
         mock.patch("keelfs.client.lease.demand.IN_A_ROW_S", 3600),
         mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600),
+        mock.patch("keelfs.metaserver.lease.lessor.SHARE", 1e9),
     ):
         yield
 

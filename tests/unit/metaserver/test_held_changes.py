@@ -123,9 +123,7 @@ async def test_the_leader_logs_an_overdue_change_and_the_mount_cannot_repeat_it(
     assert (logged_names(harness, holder), held_bytes(harness)) == ([b"g"], 0)
 
 
-async def test_the_changes_of_a_dead_mount_are_logged_before_another_gets_its_directory(harness, monkeypatch):
-    for module in ("lease.table", "session.acknowledgements", "serving.session_streams"):
-        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
+async def test_the_changes_of_a_dead_mount_are_logged_before_another_gets_its_directory(short_lease, harness):
     other, holder = await mount(harness, leases=False), await holder_at(harness)
     assert await holder.is_held(holder.creation(b"f"))
     await holder.close()

@@ -36,9 +36,7 @@ KEYS = (keys.LOST_SESSION, keys.LOST_DIRECTORY, keys.LOST_REPORT)
 
 
 @pytest.fixture(autouse=True)
-def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
-        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
+def short_periods(short_lease: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(losses, "TRIM_INTERVAL_S", 3600)  # the tests trim by themselves
 
 
@@ -116,12 +114,6 @@ async def job(tmp_path: Path) -> AsyncIterator[Job]:
         yield await Job(harness).begin()
 
 
-@pytest.fixture
-def patient(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No recall times out, so that a mount that comes back keeps its stream."""
-    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 3600)
-
-
 async def test_a_rename_that_waits_for_a_claim_fails_once_when_the_session_ends(job: Job) -> None:
     writer = await job.die_with_the_leader()
     rename = pb.Rename(parent=job.inos["ckpt"], name=b"tmp", parent2=job.inos["ckpt"], name2=b"step")
@@ -188,7 +180,6 @@ def test_the_mark_is_outside_the_bytes_that_a_client_sends() -> None:
     assert [item.incomplete for item in log_format.decode_entry(1, payload).items] == [None, mark]
 
 
-@pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("has_written_back", [False, True])
 async def test_a_detach_is_a_loss_unless_the_mount_has_written_back(job: Job, has_written_back: bool) -> None:
     """A successor ends the session of a dead mount with a detach too."""
@@ -199,7 +190,6 @@ async def test_a_detach_is_a_loss_unless_the_mount_has_written_back(job: Job, ha
     assert await job.rename("ckpt/tmp") == (0 if has_written_back else errno.EIO)
 
 
-@pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("detaches", [False, True])
 async def test_a_record_ends_when_its_session_has_woken_and_written_back(job: Job, detaches: bool) -> None:
     woken = await job.come_back(await job.lose(), wakes=True)

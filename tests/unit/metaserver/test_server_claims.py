@@ -22,9 +22,7 @@ from tests.unit.metaserver.leased_scene import Mount, Scene, lose_with_leader, m
 
 
 @pytest.fixture(autouse=True)
-def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
-        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
+def short_periods(short_lease: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.leader.leasing.CLAIMS_INTERVAL_S", 0.02)
 
 
@@ -41,20 +39,17 @@ async def blocked_mkdir(harness: Harness, rival: Mount, directory: int, holder: 
     return task
 
 
-async def resume(harness: Harness, holder: Mount, monkeypatch: pytest.MonkeyPatch) -> Mount:
-    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 60)
+async def resume(harness: Harness, holder: Mount) -> Mount:
     resumed = harness.stranger(Mount)
     resumed.frozen, resumed.seq = True, holder.seq
     return await resumed.attach(session=holder.attached.session, secret=holder.attached.secret, leases=True, acknowledges=True)
 
 
-async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(
-    held: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_change_waits_for_an_absent_holders_journal_and_a_read_does_not(held: Scene) -> None:
     await held.lose_holder_and_leader()
     blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
     assert ino_of(await held.rival.lookup(b"a file", held.leased)) == held.below
-    resumed = await resume(held.harness, held.holder, monkeypatch)
+    resumed = await resume(held.harness, held.holder)
     lock, _ = await resumed.mkdir(b"lock", held.leased, at_ns=1)
     assert (await held.rival.create(b"owner", lock)).errno == errno.EINPROGRESS
     await resumed.send(pb.ClientFrame(returned_all=True))
@@ -115,7 +110,7 @@ async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
 ) -> None:
     await held.lose_holder_and_leader()
     blocked = await blocked_mkdir(held.harness, held.rival, held.leased, held.holder)
-    await resume(held.harness, held.holder, monkeypatch)
+    await resume(held.harness, held.holder)
     sessions = held.harness.server.leader_state.sessions
     monkeypatch.setattr(sessions, "_is_overdue", lambda *_: False)
     sessions.ttl_s = 0.01
@@ -135,7 +130,7 @@ async def test_the_next_leader_continues_the_time_for_which_a_holder_has_blocked
     async with serving(tmp_path, volume=False) as harness:
         blocked = await blocked_mkdir(harness, await mount(harness), old.leased, old.holder)
         monkeypatch.setattr(harness.server.leader_state.sessions, "_is_overdue", lambda *_: False)
-        await resume(harness, old.holder, monkeypatch)
+        await resume(harness, old.holder)
         await until(blocked.done)
         assert not blocked.result().errno
 
@@ -180,9 +175,7 @@ async def test_a_blocked_change_is_released_when_its_stream_closes(held: Scene) 
 
 
 @pytest.mark.full
-async def test_changes_from_a_mirror_wait_for_a_leaseholder_at_the_source(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_changes_from_a_mirror_wait_for_a_leaseholder_at_the_source(tmp_path: Path) -> None:
     async with sites(tmp_path, "away") as (source, mirror):
         holder = await mount(source)
         leased, _ = await holder.mkdir(b"leased")
@@ -193,7 +186,7 @@ async def test_changes_from_a_mirror_wait_for_a_leaseholder_at_the_source(
         assert (await rival.change(create=create)).errno == errno.EINPROGRESS
         assert (await rival.lookup(b"lock", leased)).errno == errno.ENOENT
         assert claims.exists(mirror.server.store, holder.attached.session, leased)  # for a promotion
-        resumed = await resume(source, holder, monkeypatch)
+        resumed = await resume(source, holder)
         await resumed.mkdir(b"lock", leased, at_ns=1)
         await resumed.send(pb.ClientFrame(returned_all=True))
         assert (await blocked).errno == errno.EEXIST

@@ -252,22 +252,23 @@ async def test_requests_from_the_leaseholder_recall_nothing(held: Scene) -> None
 # --- ends -------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the lease period from 5 s to 0.2 s."""
-    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
-        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
-
-
-async def test_an_unresponsive_leaseholder_loses_its_lease_on_the_directory(short_lease: None, held: Scene) -> None:
+def freeze_holder(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the holder ignore recalls while its stream stays open, and shorten the wait for it."""
     held.holder.frozen = True
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)
+
+
+async def test_an_unresponsive_leaseholder_loses_its_lease_on_the_directory(
+    held: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    freeze_holder(held, monkeypatch)
     assert ino_of(await held.rival.lookup(b"leased")) == held.leased
     assert not len(held.table)
 
 
-async def test_a_holder_that_does_not_answer_delays_others_once(short_lease: None, held: Scene) -> None:
+async def test_a_holder_that_does_not_answer_delays_others_once(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     await held.holder.mkdir(b"second")
-    held.holder.frozen = True
+    freeze_holder(held, monkeypatch)
     await held.rival.lookup(b"leased")
     assert not len(held.table)
 

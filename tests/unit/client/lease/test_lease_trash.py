@@ -27,8 +27,6 @@ pytestmark = pytest.mark.usefixtures("long_hold")
 @pytest.fixture(autouse=True)
 def _independent_of_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.core.tree.trash.hour_name", lambda _: b"2026-01-01-00")
-    monkeypatch.setattr("keelfs.client.lease.held_directories.IDLE_S", 3600)
-    monkeypatch.setattr("keelfs.metaserver.lease.lessor.SHARE", 1e9)
 
 
 @pytest.fixture

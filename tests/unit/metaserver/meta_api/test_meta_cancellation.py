@@ -45,11 +45,9 @@ async def leader_and_entrance(home: Path, way: str) -> AsyncIterator[tuple[Harne
 
 @pytest.mark.parametrize("way", ["leader", "follower", pytest.param("mirror", marks=pytest.mark.full)])
 async def test_calls_that_time_out_behind_a_claim_neither_block_others_nor_take_effect(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
+    short_lease: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     """Regression: they filled the session of their client, and were applied when the leaseholder was back or gone."""
-    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
-        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 200_000)
     async with leader_and_entrance(tmp_path, way) as (leader, entrance), meta_calls(entrance) as meta:
         holder = await mount(leader)
