@@ -24,7 +24,6 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.permission import enforced_cred, inode_of_descriptor, inodes_of_descriptors, is_identified
 from keelfs.client.files.removed_trees import RemovedTrees, has_links
 from keelfs.client.operations import Caller, DirItem
-from keelfs.core.inode.ancestors import LEVELS
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.snapshots.numbering import split
 from keelfs.protos import meta_pb2 as pb
@@ -63,9 +62,10 @@ class TrashPaths:
             # The kernel repeats a lookup of the old name until it has dropped that, and may still get the removed inode.
             if parent == parent_of(attr) and caller.pid not in (pids := self.found.get(ino, ())):
                 self.found.put(ino, (*pids[1 - _PIDS_MAX :], caller.pid))
-        elif has_links(attr):
-            # A file with several names has no parent, and may have a name outside the trash too.
-            if self._found_above(parent) is not None:
+        elif self.found and has_links(attr):
+            # A file with several names has no parent, and may have a name outside the trash too. A change finds out where this
+            # directory is, because only then may we wait for the server.
+            if not self.trees.is_outside(parent):
                 self._linked.put((ino, caller.pid), parent)
                 return with_flag(attr, TRASHED)
             self._linked.pop((ino, caller.pid), None)
@@ -79,7 +79,7 @@ class TrashPaths:
             self._opened_late.put(ino, None)
         if not self.found:
             return
-        if self._found_for(ino, caller) is None and not self._may_be_entry(ino):
+        if (ino, caller.pid) not in self._linked and not self._may_be_entry(ino):
             self._opened.pop(ino, None)
         elif not self._is_open(ino):
             self._opened.put(ino, None)
@@ -112,11 +112,13 @@ class TrashPaths:
         return used is not None and split(used)[1] == ino  # below a junction, programs see more bits
 
     async def _is_by_entry(self, ino: int, caller: Caller) -> bool:
-        pids = self._found_for(ino, caller)
-        if pids is None and self._may_be_entry(ino):
-            attr, _ = await self.trees.ask(ino)
-            pids = self.found.get(ino) if attr is not None and attr.inode_flags & TRASHED else None
-        if pids is None:
+        if not self.found:
+            return False
+        directory = self._linked.get((ino, caller.pid))
+        entry = await self._entry_of(directory or ino)
+        if not entry and directory == self._linked.get((ino, caller.pid)):
+            self._linked.pop((ino, caller.pid), None)  # or an open would count as one by a path in the trash
+        if (pids := self.found.get(entry)) is None:
             return False
         if ino in self._opened or not self._is_open(ino):
             return True
@@ -124,7 +126,7 @@ class TrashPaths:
 
     def for_listing(self, directory: int, items: list[DirItem]) -> list[DirItem]:
         """Leave out the attributes of files with several names in the trash, so that the kernel must look them up."""
-        if self._found_above(directory) is None:
+        if self.trees.is_outside(directory):
             return items
         return [item._replace(attr=None) if item.attr and has_links(item.attr) else item for item in items]
 
@@ -133,21 +135,12 @@ class TrashPaths:
         return (file is not None and file.opens > 0) or any(handle.ino == ino for handle in self._cache.handles.dirs.values())
 
     def _may_be_entry(self, ino: int) -> bool:
-        """Whether the inode was looked up in the trash, and the cache no longer shows if it has been restored since."""
-        return ino in self.found and self._attrs.get_watched(ino) is None
+        """Whether the inode was looked up in the trash, and the cache does not show that it has been restored since."""
+        return ino in self.found and ((attr := self._attrs.get_watched(ino)) is None or bool(attr.inode_flags & TRASHED))
 
-    def _found_for(self, ino: int, caller: Caller) -> tuple[int, ...] | None:
-        return self._found_above(self._linked.get((ino, caller.pid), ino))
-
-    def _found_above(self, ino: int) -> tuple[int, ...] | None:
-        """If an inode is in the trash, return the threads that have looked up its entry.
-
-        A path that has led to the inode has also brought the attributes of its directories into the cache.
-        """
-        for _ in LEVELS:
-            if (attr := self._attrs.get_watched(ino)) is None:
-                break
-            if attr.inode_flags & TRASHED:
-                return self.found.get(ino)
-            ino = parent_of(attr)
-        return None
+    async def _entry_of(self, ino: int) -> int:
+        """Return the entry of the trash that is this inode or has it, or 0. Attributes that are not cached cost a request."""
+        attr = self._attrs.get_watched(ino) or (await self.trees.ask(ino))[0]
+        if attr is None or has_links(attr):
+            return 0
+        return ino if attr.inode_flags & TRASHED else await self.trees.top_of(ino)

@@ -38,6 +38,15 @@ async def remove_tree(both: Scene) -> None:
         await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"tree"))
 
 
+async def only_entry(both: Scene) -> str:
+    """Return the path of the only entry in the trash."""
+    path = ".trash"
+    for _ in range(3):
+        [entry] = reads.readdir(both.harness.server.store, await both.two.ino(path), 0, 9, False).entries
+        path += f"/{os.fsdecode(entry.name)}"
+    return path
+
+
 async def test_a_program_that_the_mount_cannot_see_may_not_use_the_descriptor_of_another(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,12 +95,10 @@ async def test_a_mount_whose_root_is_in_the_tree_refuses_changes(both: Scene, ro
 async def test_an_entry_stays_sealed_if_its_attributes_leave_the_cache_after_the_lookup(
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fs, ino, path = both.two.fs, await both.two.ino("tree/a/f"), ".trash"
+    fs, ino = both.two.fs, await both.two.ino("tree/a/f")
     await both.one.unlink("tree/a/f")
     await both.one.sync()
-    for _ in range(3):
-        [entry] = reads.readdir(both.harness.server.store, await both.two.ino(path), 0, 9, False).entries
-        path += f"/{os.fsdecode(entry.name)}"
+    path = await only_entry(both)
     assert await both.two.ino(path) == ino
     fs.cache.attrs.drop(ino)
     assert await refusal(lambda: fs.attributes.setxattr(ino, b"user.forged", b"", 0, USER)) == errno.EPERM
@@ -103,3 +110,42 @@ async def test_an_entry_stays_sealed_if_its_attributes_leave_the_cache_after_the
     await both.two.rename(path, "back")
     fs.cache.attrs.drop(ino)
     await fs.attributes.setxattr(ino, b"user.mine", b"", 0, USER)
+
+
+@pytest.mark.parametrize("moment", ["lookup", "open", "change"])
+async def test_a_file_with_a_live_link_is_sealed_by_its_path_in_the_trash_whatever_is_cached(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    await both.one.link("tree/a/f", "other/f")
+    await remove_tree(both)
+    fs, entry = both.two.fs, await only_entry(both)
+    top, directory = await both.two.ino(entry), await both.two.ino(f"{entry}/a")
+
+    def forget_top(now: str) -> None:
+        if now == moment:
+            fs.cache.attrs.drop(top)
+
+    forget_top("lookup")
+    ino = (await answer(fs.names.lookup(directory, b"f", USER))).ino
+    forget_top("open")
+    monkeypatch.setattr(fs.cache.repeated_lookups, "has_found", lambda *_: True)
+    opened = await answer(fs.io.open(ino, os.O_RDONLY, USER))
+    forget_top("change")
+    assert await refusal(lambda: fs.attributes.setxattr(ino, b"user.forged", b"", 0, USER)) == errno.EPERM
+    await close(fs, ino, opened.fh)
+    fs.cache.attrs.drop(other := await both.two.ino("other"))
+    await answer(fs.names.lookup(other, b"f", USER))
+    await fs.attributes.setxattr(ino, b"user.mine", b"", 0, USER)
+
+
+async def test_a_linked_file_that_was_opened_below_uncached_directories_stays_changeable(both: Scene) -> None:
+    await both.one.link("tree/a/f", "other/f")
+    fs, directory = both.two.fs, await both.two.ino("tree/a")
+    fs.io.trash.found.put(1 << 30, (USER.pid,))  # somebody has looked into the trash
+    fs.cache.attrs.drop(await both.two.ino("tree"))
+    ino = (await answer(fs.names.lookup(directory, b"f", USER))).ino
+    opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+    await remove_tree(both)
+    await both.two.ino(await only_entry(both))
+    await fs.attributes.setxattr(ino, b"user.mine", b"", 0, USER)
+    await close(fs, ino, opened.fh)
