@@ -20,8 +20,9 @@ _CLUSTERS: list[Kubernetes] = []  # the clusters that are running
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    own_files = set(Path(__file__).parent.rglob("test_*.py"))  # `is_relative_to` would take a second for all items
     for item in items:
-        if item.path.is_relative_to(Path(__file__).parent) and not any(map(item.get_closest_marker, ("full", "timeout"))):
+        if item.path in own_files and not any(map(item.get_closest_marker, ("full", "timeout"))):
             item.add_marker(pytest.mark.timeout(900))  # the first test also installs the programs and starts the cluster
         if "machine" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.deployment)

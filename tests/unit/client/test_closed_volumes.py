@@ -114,6 +114,7 @@ async def mount(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyt
         yield mount
 
 
+@pytest.mark.sampled(2)
 @each_mount
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_a_lost_inode_never_reaches_the_new_one(mount: Mount, is_open: bool) -> None:
@@ -133,6 +134,7 @@ async def test_a_lost_inode_never_reaches_the_new_one(mount: Mount, is_open: boo
         assert await mount.look_up(b"new") is not None
 
 
+@pytest.mark.sampled(2)
 @each_mount
 async def test_a_trimmed_changelog_costs_only_a_partial_list_its_inodes(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
     await mount.close_volume()

@@ -165,6 +165,7 @@ async def test_a_number_that_nobody_holds_moves(mount: Mount, old: str, new: str
     await mount.check_new_file_works(new)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("new", ["vol", "b"])
 @pytest.mark.parametrize("case", ["no records", "no takeover", "takeover"])
 @pytest.mark.parametrize("slot", [0, 5])

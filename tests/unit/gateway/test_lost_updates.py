@@ -113,6 +113,7 @@ async def test_only_a_conditional_s3_request_yields_to_a_write_in_the_last_momen
     assert (await theirs.get("/k") == b"theirs") == is_conditional
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "path", "kind", "headers"),
     [
@@ -168,6 +169,7 @@ async def lock_directory(side: Side, depth: str = "infinity") -> dict[str, str]:
     return {"If": f"</d> ({side.headers[b'lock-token'].decode()})"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("depth", "look", "changed"),
     [

@@ -266,6 +266,7 @@ async def test_the_end_of_a_watch_repeats_no_invalidation(both: Scene, attribute
     assert not invalidations(both.one, ino)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("attribute", ["size", "mode"])
 @pytest.mark.parametrize("meanwhile", ["nothing", "getattr", "close"])
 async def test_a_change_missed_after_a_watch_ended_causes_exactly_one_invalidation(

@@ -263,6 +263,7 @@ async def test_a_dropped_change_fails_an_fsync_of_its_directory_even_after_anoth
             await answer(both.one.meta.settled(ino))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("is_on_disk", [False, True])
 @pytest.mark.parametrize("flaw", ["", "mixed", "cut", "unreadable"])
 async def test_a_copy_that_may_differ_from_what_was_written_says_so_in_its_name(

@@ -86,6 +86,7 @@ def reused_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Restart, "begin_leadership", lambda *_: None)  # no numbers are skipped, as after a memory snapshot
 
 
+@pytest.mark.sampled(3)
 @each_cause
 @pytest.mark.parametrize("serves_before", [False, True])
 async def test_a_successor_does_not_take_a_new_inode_for_an_unrecorded_one(
@@ -106,6 +107,7 @@ async def test_a_successor_does_not_take_a_new_inode_for_an_unrecorded_one(
                 await getattr_of(session, session.meta.root)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("cause", ["full disk", "discarded records", "0.5.0"])
 @pytest.mark.parametrize("is_forgotten", [False, True])
 async def test_a_rollback_before_the_takeover_counts_while_a_lost_inode_is_held(

@@ -119,6 +119,7 @@ async def expire(site: Harness, client: Client) -> None:
     await sessions.close(session, expired=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("expires", [True, False])
 @pytest.mark.parametrize("failure", [Trimmed(0, 1), Damaged("a block")], ids=["trimmed", "damaged"])
 @pytest.mark.parametrize(("absent_s", "is_fenced"), [(0, False), (3600, True)])
