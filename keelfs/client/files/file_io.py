@@ -189,6 +189,8 @@ class FileIo:
         """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
         if writes := flags & (os.O_ACCMODE | os.O_TRUNC):
             await self.trash.require_changeable(ino, caller, opens=True)
+        if self.trash.found:
+            await self.trash.locate_link(ino, caller)
         self.trash.note_open(ino, caller)
         attr = self._attrs.get(ino)
         if attr is not None and not writes and not caller.enforce:

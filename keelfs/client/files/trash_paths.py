@@ -63,8 +63,8 @@ class TrashPaths:
             if parent == parent_of(attr) and caller.pid not in (pids := self.found.get(ino, ())):
                 self.found.put(ino, (*pids[1 - _PIDS_MAX :], caller.pid))
         elif self.found and has_links(attr):
-            # A file with several names has no parent, and may have a name outside the trash too. A change finds out where this
-            # directory is, because only then may we wait for the server.
+            # A file with several names has no parent, and may have a name outside the trash too. The attributes could go stale
+            # while we asked the server where this directory is, so `locate_link` does that later.
             if not self.trees.is_outside(parent):
                 self._linked.put((ino, caller.pid), parent)
                 return with_flag(attr, TRASHED)
@@ -72,7 +72,7 @@ class TrashPaths:
         return attr
 
     def note_open(self, ino: int, caller: Caller) -> None:
-        """Call this before a file or a directory is opened."""
+        """Call this before a file or a directory is opened, and for a file after `locate_link`."""
         if self.trees.is_outside(ino):
             self.note_outside(ino)
         elif not self._is_open(ino):
@@ -112,13 +112,7 @@ class TrashPaths:
         return used is not None and split(used)[1] == ino  # below a junction, programs see more bits
 
     async def _is_by_entry(self, ino: int, caller: Caller) -> bool:
-        if not self.found:
-            return False
-        directory = self._linked.get((ino, caller.pid))
-        entry = await self._entry_of(directory or ino)
-        if not entry and directory == self._linked.get((ino, caller.pid)):
-            self._linked.pop((ino, caller.pid), None)  # or an open would count as one by a path in the trash
-        if (pids := self.found.get(entry)) is None:
+        if not self.found or (pids := self.found.get(await self._entry_of(ino, caller))) is None:
             return False
         if ino in self._opened or not self._is_open(ino):
             return True
@@ -138,9 +132,24 @@ class TrashPaths:
         """Whether the inode was looked up in the trash, and the cache does not show that it has been restored since."""
         return ino in self.found and ((attr := self._attrs.get_watched(ino)) is None or bool(attr.inode_flags & TRASHED))
 
-    async def _entry_of(self, ino: int) -> int:
+    async def _entry_of(self, ino: int, caller: Caller) -> int:
         """Return the entry of the trash that is this inode or has it, or 0. Attributes that are not cached cost a request."""
         attr = self._attrs.get_watched(ino) or (await self.trees.ask(ino))[0]
-        if attr is None or has_links(attr):
+        if attr is None:
             return 0
-        return ino if attr.inode_flags & TRASHED else await self.trees.top_of(ino)
+        if attr.inode_flags & TRASHED:
+            return ino
+        return await (self.locate_link(ino, caller) if has_links(attr) else self.trees.top_of(ino))
+
+    async def locate_link(self, ino: int, caller: Caller) -> int:
+        """Return the entry in which the caller has last looked up a file with several names, or 0.
+
+        A lookup notes every directory that the cache cannot prove to be live. This forgets it unless it is in such an entry.
+        """
+        if (directory := self._linked.get(key := (ino, caller.pid))) is None:
+            return 0
+        if (top := await self.trees.top_of(directory)) in self.found:
+            return top
+        if self._linked.get(key) == directory:
+            self._linked.pop(key, None)
+        return 0

@@ -138,14 +138,28 @@ async def test_a_file_with_a_live_link_is_sealed_by_its_path_in_the_trash_whatev
     await fs.attributes.setxattr(ino, b"user.mine", b"", 0, USER)
 
 
-async def test_a_linked_file_that_was_opened_below_uncached_directories_stays_changeable(both: Scene) -> None:
+async def look_up_link_below_uncached_directories(both: Scene) -> int:
     await both.one.link("tree/a/f", "other/f")
     fs, directory = both.two.fs, await both.two.ino("tree/a")
     fs.io.trash.found.put(1 << 30, (USER.pid,))  # somebody has looked into the trash
     fs.cache.attrs.drop(await both.two.ino("tree"))
-    ino = (await answer(fs.names.lookup(directory, b"f", USER))).ino
-    opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+    return (await answer(fs.names.lookup(directory, b"f", USER))).ino
+
+
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_WRONLY])
+async def test_a_descriptor_of_a_live_link_works_after_the_removal_whatever_was_cached(both: Scene, flags: int) -> None:
+    fs, ino = both.two.fs, await look_up_link_below_uncached_directories(both)
+    opened = await answer(fs.io.open(ino, flags, USER))
     await remove_tree(both)
     await both.two.ino(await only_entry(both))
     await fs.attributes.setxattr(ino, b"user.mine", b"", 0, USER)
     await close(fs, ino, opened.fh)
+
+
+async def test_an_entry_is_sealed_although_its_last_lookup_found_a_live_link(both: Scene) -> None:
+    fs, ino = both.two.fs, await look_up_link_below_uncached_directories(both)
+    for path in ("other/f", "tree/a/f"):
+        await both.one.unlink(path)
+    await both.one.sync()
+    assert await both.two.ino(await only_entry(both)) == ino
+    assert await refusal(lambda: fs.attributes.setxattr(ino, b"user.forged", b"", 0, USER)) == errno.EPERM
