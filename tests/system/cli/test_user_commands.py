@@ -138,7 +138,8 @@ def test_path_commands_work_for_the_owner_and_reveal_nothing_to_other_users(clus
     command_lines = (*OWNER_COMMANDS, *ADMIN_COMMANDS, "doctor @", "cluster certs show @")
     names = commands_with_paths(typer.main.get_command(make_app()))
     assert [name for name in names if not any(line.startswith(name) for line in command_lines)] == []
-    cluster.keelfs("quota", "set", alice, "--bytes", "1GiB")
+    cluster.keelfs("quota", "set", alice, "--bytes", "731TiB")  # unlike the sizes of this machine, which `doctor` shows
+    assert "731 TiB" in ok(ALICE, "quota get @", alice)
     cluster.keelfs("snapshot", "create", alice, "v0")
     cluster.keelfs("snapshot", "create", alice, "held")
     cluster.keelfs("snapshot", "hold", alice, "held")
@@ -147,7 +148,7 @@ def test_path_commands_work_for_the_owner_and_reveal_nothing_to_other_users(clus
         code, output = run(BOB, line, alice)
         assert code or line.startswith(("quota list", "trash list", "volume junctions", "doctor")), line
         assert "secret" in line or "secret" not in output, line
-        assert "1 GiB" not in output, line
+        assert "731 TiB" not in output, line
     for line in ADMIN_COMMANDS:
         code, output = run(ALICE, line, alice)
         assert (bool(code), "administrator" in output) == (True, True), f"{line}: {output}"
